@@ -20,9 +20,7 @@ from holdfast.core.model.backend_waits import BackendWaits
 from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.catalog_version import CatalogVersion
 from holdfast.core.model.cluster_config import NodeConfigStatus
-from holdfast.core.model.drain import (
-    AffectedSessions,
-)
+from holdfast.core.model.drain import AffectedSessions
 from holdfast.core.model.inventory import Inventory
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.node_report import NodeReport

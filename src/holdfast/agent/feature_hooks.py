@@ -9,9 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from holdfast.core.model.drain import (
-    ClientBackend,
-)
+from holdfast.core.model.drain import ClientBackend
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.requester import Requester
 

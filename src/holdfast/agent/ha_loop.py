@@ -45,9 +45,7 @@ from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.model import errors
 from holdfast.core.model.cluster_state import EpochPhase, Member, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.drain import (
-    UNCONDITIONAL_DRAIN,
-)
+from holdfast.core.model.drain import UNCONDITIONAL_DRAIN
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport

@@ -29,11 +29,7 @@ from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_resp
 from holdfast.core.config.settings import ApiSettings
 from holdfast.core.config.timeouts import MAX_LEASE_MS
 from holdfast.core.model.cluster_state import Member
-from holdfast.core.model.drain import (
-    SESSIONS_PATH,
-    AffectedSessions,
-    DrainOptions,
-)
+from holdfast.core.model.drain import SESSIONS_PATH, AffectedSessions, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.core.model.node_report import NodeReport

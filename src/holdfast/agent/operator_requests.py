@@ -18,16 +18,13 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
-from holdfast.api.procedure.drain import Drain, DrainedServer
+from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.timeouts import DrainTimeouts, RegionCommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import (
     ConfigurationError,
     DcsUnavailableError,
@@ -58,6 +55,7 @@ from holdfast.ha.switchover import (
     SwitchoverConsent,
     describe_switchover_steps,
     list_blocked_standbys,
+    list_replaying_standbys,
     select_rehearsed_target,
     select_switchover_target,
 )
@@ -185,7 +183,7 @@ class ClusterControl:
             await self._prepare_stop(state.epoch)
             if draining is not None:  # a checkpoint can take minutes
                 await draining.wait_for_long_work()
-                state = self._require_same_primary(o)  # the quorum may have changed
+                state = self._require_same_primary(o)
             if not is_restart and (refusal := await self._check_unlogged(force=force)):  # one may have been created
                 raise HoldfastError(refusal)
             if not is_restart and region is None:  # before the target is checked, so that the check covers them all
@@ -198,11 +196,14 @@ class ClusterControl:
                 if draining is not None:
                     hold = draining.hold("a switchover", DrainTimeouts().switchover_ms, state.epoch)
                     await stack.enter_async_context(hold)
+                    state = self._require_same_primary(o)  # the quorum may have changed
                     confirmed_target, refusal = select_target(self._last_observation() or o, target)
                     if confirmed_target is None:
                         raise HoldfastError(refusal)
-                    message = "\n".join((message, *(f"terminating {b.describe()}" for b in draining.lost_work)))
+                    message = "\n".join((message, *draining.notices))
                 await self._start_switchover(state, target, region, SwitchoverConsent(accepted_slots, force), draining)
+        except DrainError as error:
+            return False, str(error)
         except HoldfastError as error:  # a check also fails if a concurrent switchover stops the server
             return False, str(error) if self._dcs_cache.cluster_state == state else CONCURRENT_CHANGE_MESSAGE
         return True, f"switching over to {target if region is None else region.peer}: {message}"
@@ -252,9 +253,12 @@ class ClusterControl:
         def list_blocked() -> list[str]:
             return list_blocked_standbys(self._last_observation() or o) if changes_primary else []
 
+        def list_replaying() -> list[str]:
+            return list_replaying_standbys(self._last_observation() or o)
+
         if self._features.list_backends is None:
             return None
-        return DrainedServer(o.node, self._dcs, self._keys, self._features.list_backends, list_blocked)
+        return DrainedServer(o.node, self._dcs, self._keys, self._features.list_backends, list_blocked, list_replaying)
 
     def _require_same_primary(self, o: Observation) -> ClusterState:
         """Return the cluster state. Raise `HoldfastError` if the roles have begun to change since ``o``."""

@@ -9,10 +9,7 @@ from aiohttp import web
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.operator_requests import IS_REQUESTER_CONNECTED, NOT_READY_MESSAGE
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.health_checks import is_receiving
@@ -68,7 +65,7 @@ class RestartHandler:
         if not was_needed and _is_needed_by_quorum(o):
             return False, "another standby has stopped streaming during the drain: check `holdfast status`"
         self._instance.restart_pid = pid
-        return True, "the standby restarts"
+        return True, "\n".join(("the standby restarts", *(draining.notices if draining else ())))
 
 
 def _is_needed_by_quorum(o: Observation) -> bool:

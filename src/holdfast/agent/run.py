@@ -63,10 +63,7 @@ from holdfast.cluster.cdc import service as cdc
 from holdfast.core.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.drain import (
-    UNCONDITIONAL_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.topology import AgentAddress, ClusterTopology

@@ -66,6 +66,8 @@ class SwitchoverScheduler:
         if late_ms > self._timeouts.max_switchover_delay_ms:
             self._record("switchover.missed", plan, f"it was due {late_ms // 1000} s ago, when there was no primary")
             return
+        for line in await self._control.describe_sessions(changes_primary=True):  # no command shows them
+            log.warning("switchover.session_affected", session=line)
         started, message = await self._control.switchover(
             plan.target, force=plan.force, lose_slots=plan.lose_slots, drain=plan.drain
         )

@@ -66,7 +66,7 @@ def restart(
         from holdfast.change.canary.operations import run_canary
         from holdfast.change.canary.preflight import plan_pending_restart
 
-        test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run)
+        test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run, drain=drain)
         report = run_with_cluster(lambda cluster: test(cluster, partial(plan_pending_restart, cluster)))
         fields = print_report(report, as_json)
         pending = True

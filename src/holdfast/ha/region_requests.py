@@ -7,9 +7,7 @@ from dataclasses import replace
 
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
-from holdfast.core.model.drain import (
-    DrainOptions,
-)
+from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.node_report import NodeReport

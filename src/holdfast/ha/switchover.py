@@ -6,10 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
@@ -81,8 +78,10 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     if not lag_bytes:
         return None, "no standby is streaming from this primary"
     holders = o.virtual_address_holders  # the loss of a host with both roles would disconnect every client
+    delayed = {*list_blocked_standbys(o), *list_replaying_standbys(o)}
     target = requested or min(
-        lag_bytes, key=lambda node: (lag_bytes[node] > CATCH_UP_BYTES, node in holders, lag_bytes[node], node)
+        lag_bytes,
+        key=lambda node: (lag_bytes[node] > CATCH_UP_BYTES, node in delayed, node in holders, lag_bytes[node], node),
     )
     if lag_bytes[target] > CATCH_UP_BYTES:
         return None, f"{target} is {lag_bytes[target]} bytes behind: wait until it is within {CATCH_UP_BYTES}"
@@ -178,6 +177,16 @@ def list_blocked_standbys(o: Observation) -> list[str]:
     """Name the standbys whose WAL replay waits for a query."""
     reports = (peer.report for peer in o.peers.values() if peer.last_poll_succeeded)
     return sorted(report.node for report in reports if report is not None and report.is_replay_blocked)
+
+
+def list_replaying_standbys(o: Observation) -> list[str]:
+    """Name the standbys that have received much more WAL than they have replayed."""
+    reports = (peer.report for peer in o.peers.values() if peer.last_poll_succeeded and peer.report is not None)
+    return sorted(
+        report.node
+        for report in reports
+        if report.position and report.replay_lsn and report.position.lsn - report.replay_lsn > CATCH_UP_BYTES
+    )
 
 
 def describe_switchover_steps(o: Observation, target: str, drain: DrainOptions = DEFAULT_DRAIN) -> tuple[str, ...]:

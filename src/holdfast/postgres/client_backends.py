@@ -15,6 +15,7 @@ Fetch = Callable[[str], Awaitable[Sequence[Sequence[Any]]]]
 # CREATE INDEX CONCURRENTLY, VACUUM and procedures span several transactions, so their statement is older than
 # xact_start. A failed transaction has no xact_start, and neither has any with track_activities = off.
 # Any client can choose its application_name, so that identifies Holdfast only together with the role.
+# A stop also ends a backup: pg_basebackup uses a walsender, and pgBackRest a session that is mostly idle.
 _QUERY: Final = f"""
 SELECT pid, coalesce(usename, ''), coalesce(datname, ''), application_name, state, work_start::text,
        (1000 * extract(epoch FROM clock_timestamp() - coalesce(work_start, backend_start)))::bigint,
@@ -24,9 +25,10 @@ SELECT pid, coalesce(usename, ''), coalesce(datname, ''), application_name, stat
                             WHEN state NOT IN ('idle', 'disabled') THEN coalesce(xact_start, state_change)
                             WHEN state = 'disabled' AND coalesce(backend_xid, backend_xmin) IS NOT NULL
                             THEN backend_start END AS work_start) AS work
- WHERE backend_type = 'client backend' AND state <> 'starting' AND pid <> pg_backend_pid()
+ WHERE (backend_type = 'client backend' OR pid IN (SELECT pid FROM pg_stat_progress_basebackup))
+   AND state <> 'starting' AND pid <> pg_backend_pid()
    AND (usename = '{REPLICATION_ROLE}' OR usename ~ '{LOGIN_PATTERN}'
-        OR usename = session_user AND application_name ~ '^(holdfast_|pgBackRest)') IS NOT TRUE
+        OR usename = session_user AND application_name ~ '^holdfast_') IS NOT TRUE
  ORDER BY work.work_start, pid
 """
 

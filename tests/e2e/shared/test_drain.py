@@ -110,7 +110,7 @@ async def test_reports_outlast_a_conflict_but_do_not_delay_a_promotion(
         assert await (await report.execute(query)).fetchall() == [(True,), (True,)]
     await writer.execute("DELETE FROM visits")
     await writer.execute("VACUUM visits")
-    await wait_until_named(cluster, *(f"transactions on standby {node}" for node in reports))
+    await wait_until_named(cluster, *(f"transactions on standby {node}" for node in reports), "application report")
     with pytest.raises(HoldfastError, match="block its WAL replay"):
         await switch_over(cluster, None, drain=DrainOptions(wait_timeout_s=6))
     for report in reports.values():
@@ -140,6 +140,15 @@ async def test_restart_of_a_standby_waits_for_its_report(cluster: LocalCluster, 
     await report.execute("COMMIT")
     await restart
     await report.execute("SELECT 1")
+
+
+async def test_restart_names_the_work_that_it_ends(cluster: LocalCluster, open_session: OpenSession) -> None:
+    node = other_node(cluster, await current_leader(cluster))
+    report = await open_session(await cluster.direct_dsn(node), "report")
+    await report.execute("BEGIN")
+    lines: list[str] = []
+    await restart_node(cluster, node, lines.append, drain=TERMINATE)
+    assert any(line.startswith("terminating") and "application report" in line for line in lines), lines
 
 
 async def test_interrupted_command_releases_the_clients(cluster: LocalCluster, open_session: OpenSession) -> None:

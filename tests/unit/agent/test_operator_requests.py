@@ -19,6 +19,7 @@ from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.zones import ZoneService
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, ClientBackend
 from holdfast.core.model.rehearsal import RehearsalFailure
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.event_log import EventLog
@@ -224,6 +225,25 @@ async def test_failed_rehearsal_refuses_a_switchover_only_while_its_proxy_runs(
     started, message = await control.switchover("n2")
     assert started is not is_running
     assert (failure.error in message) is is_running
+
+
+async def test_switchover_of_a_shutdown_survives_a_state_change_during_the_hold(dcs: MemoryDcs) -> None:
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    state = make_state()
+    cache.update_cluster_state(state, await dcs.put(KEYS.cluster_state, state.to_json()))
+    changed = replace(state, generation=state.generation + 1)
+
+    async def list_backends() -> list[ClientBackend]:
+        if (await dcs.list(KEYS.holds)).entries:
+            cache.update_cluster_state(changed, await dcs.put(KEYS.cluster_state, changed.to_json()))
+        return []
+
+    features = replace(NO_FEATURES, list_backends=list_backends)
+    control = ClusterControl(
+        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
+    )
+    await control.switchover("n2", drain=UNCONDITIONAL_DRAIN)
+    assert cache.cluster_state == changed.with_switchover_target("n2")
 
 
 async def start_switchover(dcs: MemoryDcs, *, force: bool, lose_slots: bool) -> ClusterControl:

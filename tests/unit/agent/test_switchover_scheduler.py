@@ -59,7 +59,7 @@ async def run_schedule(
     await dcs.put(KEYS.planned_switchover, plan.to_json())
     cache = DcsCache(dcs, KEYS, lambda: None)
     event_log = EventLog(dcs, "n1", TIMEOUTS)
-    control = Mock(switchover=switchover)
+    control = Mock(switchover=switchover, describe_sessions=AsyncMock(return_value=[]))
     scheduler = SwitchoverScheduler(dcs, cache, KEYS, TIMEOUTS, control, event_log, lambda: is_leader, lambda: now_ms)
     async with running(cache.run()), running(scheduler.run()):
         await asyncio.sleep(1)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from holdfast.ha.observation import Observation
 from holdfast.ha.switchover import describe_switchover_steps, is_switchover_worth_retrying, select_switchover_target
-from tests.support.ha.builders import BOTH, N1, N2, N3, NOW_MS, observation, peer, primary, streaming
+from tests.support.ha.builders import BOTH, N1, N2, N3, NOW_MS, at, observation, peer, primary, streaming
 
 
 def leading(**changes: object) -> Observation:
@@ -61,3 +61,9 @@ def test_default_target_is_not_on_the_host_of_the_virtual_address() -> None:
     o = leading(peers={"n2": peer(N2, has_virtual_address=True), "n3": peer(N3)})
     assert select_switchover_target(o, None)[0] == "n3"
     assert select_switchover_target(o, "n2")[0] == "n2"
+
+
+def test_default_target_is_not_a_standby_whose_replay_is_delayed() -> None:
+    for delayed in (peer(N2, is_replay_blocked=True), peer(N2, position=at(1, 2**30))):
+        o = leading(peers={"n2": replace(delayed, last_poll_succeeded=True), "n3": peer(N3, has_virtual_address=True)})
+        assert select_switchover_target(o, None)[0] == "n3"

@@ -14,7 +14,14 @@ import structlog
 from holdfast.api.procedure.hold import HoldError, PublishedHold, publish_hold
 from holdfast.core.config.timeouts import DrainTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.drain import ClientBackend, DrainOptions, WorkTracker, describe_affected
+from holdfast.core.model.drain import (
+    AWAITED_PREFIX,
+    ClientBackend,
+    DrainOptions,
+    WorkTracker,
+    describe_affected,
+    describe_conflict,
+)
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.dcs.interface import Dcs
@@ -23,8 +30,10 @@ from holdfast.system.waiting import Wait
 log = structlog.get_logger(__name__)
 
 _TIMEOUTS: Final = DrainTimeouts()
-_HINT: Final = "Try again later, raise --wait-timeout or --drain-timeout, or end it with --terminate-sessions"
-_CONFLICT: Final = "the transactions on standby {}, which block its WAL replay"
+_HINT: Final = (
+    "Try again later. The switchover, restart and cutover commands can also wait longer (--wait-timeout, "
+    "--drain-timeout), or end the work (--terminate-sessions)"
+)
 
 
 class DrainError(HoldfastError):
@@ -42,6 +51,8 @@ class DrainedServer:
     """Raises `PostgresError`."""
     list_blocked_standbys: Callable[[], Sequence[str]] = tuple
     """Names the standbys in a recovery conflict, whose transactions a change of the primary would cancel."""
+    list_replaying_standbys: Callable[[], Sequence[str]] = tuple
+    """Names the standbys that have much WAL to replay, for which the clients would wait after such a change."""
 
     async def describe_sessions(self) -> list[str]:
         """Return a line for each session that a stop would end now. Raises `PostgresError`."""
@@ -49,7 +60,7 @@ class DrainedServer:
         earlier = {backend.pid for backend in await self.list_backends()}
         answers = await self.survey_proxies() if earlier else []
         lines = describe_affected([b for b in await self.list_backends() if b.pid in earlier], answers)
-        return [*(f"must finish first: {_CONFLICT.format(node)}" for node in self.list_blocked_standbys()), *lines]
+        return [*(AWAITED_PREFIX + describe_conflict(node) for node in self.list_blocked_standbys()), *lines]
 
     async def survey_proxies(self) -> list[HoldAcknowledgement | None]:
         """Ask each proxy for its backends; None stands for a missing answer. No database matches, so none is held."""
@@ -88,10 +99,13 @@ class Drain:
         self._timeout_ms = round(1000 * (options.timeout_s or default_timeout_s))
         self._check = check
         self._has_waited = False
+        self._delayed_standbys: set[str] = set()
         self._tracker = WorkTracker(self._timeout_ms)
         self._wait = Wait.fixed(options.wait_timeout_s, poll_s=_TIMEOUTS.wait_poll_s)
         self.lost_work: list[ClientBackend] = []
         """The work that remained at the end, and whose loss the options accept."""
+        self.notices: list[str] = []
+        """A line for each piece of work that was running at the end. The caller must show them to the operator."""
         self.held_ms = 0
 
     async def wait_for_long_work(self) -> None:
@@ -101,10 +115,14 @@ class Drain:
             if any(backend.is_in_batch and backend.is_slow for backend in work):
                 await self._server.survey_proxies()  # they end the batches that have only prepared statements
                 work = await self._list_work()
-            conflicts = [_CONFLICT.format(node) for node in self._server.list_blocked_standbys()]
-            if not (conflicts or any(map(self._tracker.delays_hold, work))) or not await self._wait.pause():
+            blocked = self._server.list_blocked_standbys()
+            # The WAL that a report has held back is awaited too. Any other backlog may only grow.
+            self._delayed_standbys.intersection_update(self._server.list_replaying_standbys())
+            self._delayed_standbys.update(blocked)
+            must_wait = self._delayed_standbys or any(map(self._tracker.delays_hold, work))
+            if not must_wait or not await self._wait.pause():
                 break
-        remaining = [*conflicts, *(backend.describe() for backend in work if self._tracker.is_long(backend))]
+        remaining = [*map(describe_conflict, blocked), *(b.describe() for b in work if self._tracker.is_long(b))]
         self._require_consent(remaining, f"within {self._wait.timeout_s:g} s")
 
     @contextlib.asynccontextmanager
@@ -138,7 +156,8 @@ class Drain:
                 sample_at_ms = self.held_ms + _TIMEOUTS.sample_interval_ms
                 # A proxy that has not confirmed may have received the request late.
                 held_ms = self.held_ms - (0 if is_confirmed else _TIMEOUTS.sample_interval_ms)
-                work = [b for b in await self._list_work() if self._tracker.delays_stop(b, held_ms)]
+                running = await self._list_work()
+                work = [b for b in running if self._tracker.delays_stop(b, held_ms)]
                 is_given_up = self._accepts_loss and all(map(self._tracker.is_long, work))
                 if is_last or (is_given_up if work else is_confirmed):
                     break
@@ -148,13 +167,16 @@ class Drain:
         self.lost_work = work
         lines = [backend.describe() for backend in work]
         self._require_consent(lines, f"within the drain timeout of {wait.timeout_s:g} s")
-        for line in lines:
-            log.warning("drain.work_given_up", session=line)
         if not (is_confirmed or self._accepts_loss):
             raise HoldError(
                 f"a proxy did not confirm within {wait.timeout_s:g} s that its transactions have ended. "
                 "Check the proxies with `holdfast status`, and try again"
             )
+        at_risk = [b.describe("it began a transaction that could not be held") for b in running if b not in work]
+        at_risk += map(describe_conflict, self._server.list_blocked_standbys())
+        self.notices = [*(f"terminating {line}" for line in lines), *(f"may interrupt {line}" for line in at_risk)]
+        for notice in self.notices:
+            log.warning("drain.work_given_up", session=notice)
 
     async def _list_work(self) -> list[ClientBackend]:
         try:

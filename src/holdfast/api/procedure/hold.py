@@ -87,7 +87,8 @@ async def publish_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease_ms: 
         await dcs.put(f"{keys.holds}{request_lease.id:x}", hold.request.to_json(), request_lease)
         yield hold
     finally:
-        for lease in (request_lease, answer_lease):
+        # In a switchover, the clients now wait for other writes to the DCS, so the answers are left to expire.
+        for lease in (request_lease, answer_lease) if request.epoch is None else (request_lease,):
             with contextlib.suppress(DcsUnavailableError):  # the proxies then release the clients by themselves
                 await dcs.revoke_lease(lease)
 

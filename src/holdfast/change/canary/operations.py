@@ -25,6 +25,7 @@ from holdfast.cluster.ops.restart import restart_node
 from holdfast.core.config.timeouts import CanaryTimeouts, Timeouts
 from holdfast.core.model.cluster_config import NEW_BINARIES
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
@@ -63,6 +64,7 @@ async def run_canary(
     *,
     observation_s: int,
     dry_run: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
 ) -> CanaryReport:
     """Test a change, and store its parameters if it passes. Raises `HoldfastError` after a rollback.
 
@@ -73,7 +75,7 @@ async def run_canary(
         await abort_canary(cluster, progress)
     async with open_procedure(cluster, _RECORD, progress, dry_run=dry_run) as procedure:
         plan = await make_plan()
-        canary = _Canary(cluster, procedure, plan, observation_s)
+        canary = _Canary(cluster, procedure, plan, observation_s, drain)
         steps = canary.build_steps()
         report = CanaryReport(plan.node, plan.warnings)
         if dry_run:
@@ -161,11 +163,14 @@ async def _restore(cluster: ClusterClient, procedure: Procedure) -> None:
 class _Canary:
     """The state of one run."""
 
-    def __init__(self, cluster: ClusterClient, procedure: Procedure, plan: CanaryPlan, observation_s: int) -> None:
+    def __init__(
+        self, cluster: ClusterClient, procedure: Procedure, plan: CanaryPlan, observation_s: int, drain: DrainOptions
+    ) -> None:
         self._cluster = cluster
         self._procedure = procedure
         self._plan = plan
         self._observation_s = observation_s
+        self._drain = drain
         self.canary_id = uuid.uuid4().hex
         self.traffic = ReadTraffic(cluster, self.canary_id, plan.node)
         self.assessment = Assessment(CanaryResult.INCONCLUSIVE, "")
@@ -268,7 +273,7 @@ class _Canary:
                     f"cannot run a canary: restarting {plan.node} would also apply {', '.join(others)}. "
                     "Run `holdfast restart --rolling --canary` first"
                 )
-            await restart_node(self._cluster, plan.node, self._procedure.progress)
+            await restart_node(self._cluster, plan.node, self._procedure.progress, drain=self._drain)
             self._has_restarted = True
 
     async def _require_active_trial(self) -> None:

@@ -24,10 +24,7 @@ from holdfast.cluster.ops.switchover import report_sessions
 from holdfast.core.config.timeouts import RegionCommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.node_report import NodeReport
@@ -160,7 +157,9 @@ async def switch_regions(
             agent = cluster.client_for(old.urls[old.primary], cluster.auth_headers)
             await report_sessions(agent, old.primary, progress)
         steps = await _send(cluster, old, request)
-    started_s = time.monotonic()  # the agent answers after its checkpoint, when the proxies begin to hold
+        if not dry_run:
+            warnings += steps[1:]  # the work that remained after the drain
+    started_s = time.monotonic()  # the agent answers at the end of the drain
     if dry_run:
         return RegionResult(f"The primary can move to {new.name}.", tuple(warnings), steps if is_new else ())
 
@@ -182,7 +181,7 @@ async def switch_regions(
     message = f"{new.name} is the primary region. No commit was lost."
     if is_new:
         stall_ms = round((time.monotonic() - started_s) * 1000)
-        message += f" Writes were unavailable for about {stall_ms} ms."
+        message += f" Writes were unavailable for about {stall_ms} ms after the drain."
     return RegionResult(message, tuple(warnings), fields={"primary_region": new.name, "stall_ms": stall_ms})
 
 

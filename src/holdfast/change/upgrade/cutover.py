@@ -22,10 +22,7 @@ from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import AWAITED_PREFIX, DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.json_record import JsonRecord
@@ -206,8 +203,9 @@ class _Switch:
         # The hold outlasts the switch, so that an agent can reopen the fence first if this process is killed.
         async with drain.hold("major upgrade", 2 * limit_ms), asyncio.timeout(3 * limit_ms / 1000):
             drained_at_s = time.monotonic()
+            for notice in drain.notices:
+                self._upgrade.report(notice)
             for backend in drain.lost_work:  # unlike in a switchover, the server keeps running
-                self._upgrade.report(f"terminating {backend.describe()}")
                 await link.publisher.terminate_work(backend)
             move = await fence.begin_switch(self._dcs, move, limit_ms)
             try:
@@ -238,7 +236,7 @@ class _Switch:
     async def _report_work(self, link: Link) -> None:
         for backend in await link.publisher.list_backends():
             if backend.is_slow:
-                self._upgrade.report(f"must finish first: {backend.describe()}")
+                self._upgrade.report(AWAITED_PREFIX + backend.describe())
 
     async def _check(self, link: Link) -> None:
         upgrade = self._upgrade

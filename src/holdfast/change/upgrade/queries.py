@@ -19,9 +19,7 @@ from holdfast.change.upgrade.rules import check_objects
 from holdfast.change.upgrade.types import Refusal
 from holdfast.change.upgrade.untrusted_code import UNTRUSTED_CODE
 from holdfast.core.config.timeouts import CutoverTimeouts
-from holdfast.core.model.drain import (
-    ClientBackend,
-)
+from holdfast.core.model.drain import ClientBackend
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal

@@ -128,7 +128,7 @@ class MemberChanger:
         if await cluster.find_serving_primary() == change.node:
             self._progress(f"switching over, because {change.node} is the primary")
             await wait_until_accepted(partial(dry_run_switchover, cluster, None), self._progress)
-            self._progress(await switch_over(cluster, None))
+            self._progress(await switch_over(cluster, None, progress=self._progress))
         await self._change(change)
         self.removals.remove(change)
 

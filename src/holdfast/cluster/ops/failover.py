@@ -87,7 +87,7 @@ async def apply_failover(cluster: ClusterClient, proposal: FailoverProposal, pro
         return state
     progress(f"{state.committed.leader.node} is the primary; switching over to {target}")
     await _wait_for_standby(cluster, target)
-    await switch_over(cluster, target)
+    await switch_over(cluster, target, progress=progress)
     return await _wait_for_primary(cluster, progress)
 
 

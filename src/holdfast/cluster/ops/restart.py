@@ -24,10 +24,7 @@ from holdfast.cluster.ops.switchover import dry_run_switchover, report_sessions,
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.cluster_state import ClusterState
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.inventory import format_names
@@ -277,7 +274,8 @@ async def _check_quorum(cluster: ClusterClient, node: str) -> None:
 
 async def _request_restart(
     cluster: ClusterClient, node: str, path: str = "/restart", drain: DrainOptions = DEFAULT_DRAIN, **body: object
-) -> None:
+) -> list[str]:
+    """Return a line for each piece of work that remained after the drain."""
     timeout_ms = cluster.timeouts.local_start_timeout_ms + (drain.max_duration_ms if "role" in body else 0)
     try:
         reply = await cluster.agent_client(node).submit(path, body | drain.to_body(), timeout_ms)
@@ -285,6 +283,7 @@ async def _request_restart(
         raise HoldfastError(f"cannot restart {node}: its agent does not respond ({error})") from error
     if not reply.ok:
         raise HoldfastError(f"cannot restart {node}: {reply.message}")
+    return reply.message.splitlines()[1:]
 
 
 async def _report_sessions(cluster: ClusterClient, step: RestartStep, progress: Progress) -> None:
@@ -313,7 +312,9 @@ async def _run_step(
         progress(await switch_over(cluster, None, drain=drain, progress=progress))
     else:
         await _report_sessions(cluster, step, progress)
-        await _request_restart(cluster, step.node, drain=drain, role="standby" if is_standby else "primary")
+        role = "standby" if is_standby else "primary"
+        for notice in await _request_restart(cluster, step.node, drain=drain, role=role):
+            progress(notice)
     streaming = [] if is_standby else [s.node for s in steps if s.node != step.node]
     status = await _wait_until_serving(cluster, step.node, before.started_at, progress)
     for other in dict.fromkeys(streaming):  # a standby learns of lower limits by replaying the primary's WAL

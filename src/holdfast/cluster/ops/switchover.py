@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
 from typing import Any
 
@@ -16,10 +17,12 @@ from holdfast.core.config.timeouts import DrainTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import (
+    AWAITED_PREFIX,
     DEFAULT_DRAIN,
     SESSIONS_PATH,
     AffectedSessions,
     DrainOptions,
+    describe_conflict,
 )
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
@@ -46,7 +49,9 @@ async def switch_over(
     cluster_state = await _require_serving(cluster)
     if progress is not None:
         leader = cluster_state.committed.leader.node
-        await report_sessions(cluster.agent_client(leader), leader, progress, is_switchover=True)
+        lines = await report_sessions(cluster.agent_client(leader), leader, progress, is_switchover=True)
+        for line in await _describe_blocking_reports(cluster, lines):
+            progress(line)
     body = {"target": target} | _select_true(force=force, lose_slots=lose_slots)
     _, *terminated = (await _request_switchover(cluster, cluster_state, body, drain)).splitlines()
     if progress is not None:
@@ -59,15 +64,31 @@ async def switch_over(
         raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}") from None
 
 
-async def report_sessions(agent: AgentClient, node: str, progress: Progress, *, is_switchover: bool = False) -> None:
-    """Name the sessions that a stop of a node's server would end. The drain does not depend on this."""
-    path = f"{SESSIONS_PATH}?switchover" if is_switchover else SESSIONS_PATH
-    try:
-        lines = (await agent.get(path, AffectedSessions.from_json, 3 * DrainTimeouts().survey_ms)).lines
-    except AgentUnavailableError as error:
-        lines = (f"could not list the sessions: {error}",)
+async def report_sessions(
+    agent: AgentClient, node: str, progress: Progress, *, is_switchover: bool = False
+) -> Sequence[str]:
+    """Name and return the sessions that a stop of a node's server would end. The drain does not depend on this."""
+    lines = await _fetch_sessions(agent, f"{SESSIONS_PATH}?switchover" if is_switchover else SESSIONS_PATH)
     for line in lines:
         progress(f"{node}: {line}")
+    return lines
+
+
+async def _fetch_sessions(agent: AgentClient, path: str) -> Sequence[str]:
+    try:
+        return (await agent.get(path, AffectedSessions.from_json, 3 * DrainTimeouts().survey_ms)).lines
+    except AgentUnavailableError as error:
+        return (f"could not list the sessions: {error}",)
+
+
+async def _describe_blocking_reports(cluster: ClusterClient, primary_lines: Sequence[str]) -> list[str]:
+    """Name the work on the standbys that the primary reports as blocked. Only their own agents can list it."""
+    reports: list[str] = []
+    for node in cluster.nodes:
+        if AWAITED_PREFIX + describe_conflict(node) in primary_lines:
+            lines = await _fetch_sessions(cluster.agent_client(node), SESSIONS_PATH)
+            reports += [f"{node}: {line}" for line in lines if line.startswith(AWAITED_PREFIX)]
+    return reports
 
 
 async def dry_run_switchover(
@@ -81,7 +102,8 @@ async def dry_run_switchover(
     """Return the steps that a switchover would take."""
     _check_target(cluster, target)
     body = {"target": target, "dry_run": True} | _select_true(force=force, lose_slots=lose_slots)
-    return (await _request_switchover(cluster, await _require_serving(cluster), body, drain)).splitlines()
+    lines = (await _request_switchover(cluster, await _require_serving(cluster), body, drain)).splitlines()
+    return lines + await _describe_blocking_reports(cluster, lines)
 
 
 async def schedule_switchover(

@@ -780,7 +780,8 @@ class DrainTimeouts:
     survey_ms: int = 10_000
     """Time for the proxies to list their backends."""
     wait_poll_s: tuple[float, float] = (0.05, 0.5)
-    hold_poll_s: tuple[float, float] = (0.002, 0.05)
+    hold_poll_s: tuple[float, float] = (0.002, 0.008)
+    """The proxies and the requester both poll at this interval, and the clients wait for both."""
     sample_interval_ms: int = 100
     """Interval between samples of the sessions while a proxy has not confirmed the hold."""
     renewal_interval_ms: int = 1000

@@ -15,6 +15,7 @@ from holdfast.core.model.hold import HoldAcknowledgement
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 
 SESSIONS_PATH: Final = "/sessions"
+AWAITED_PREFIX: Final = "must finish first: "
 MAX_DRAIN_TIMEOUT_S: Final = 60
 MAX_WAIT_TIMEOUT_S: Final = 86_400
 SHORT_WORK_MS: Final = 1000
@@ -99,12 +100,16 @@ class AffectedSessions(JsonRecord):
     lines: tuple[str, ...]
 
 
+def describe_conflict(standby: str) -> str:
+    return f"the transactions on standby {standby}, which block its WAL replay"
+
+
 def describe_affected(backends: Sequence[ClientBackend], answers: Sequence[HoldAcknowledgement | None]) -> list[str]:
     """Describe the sessions that a stop would end. ``answers`` has None for a proxy that did not answer the survey."""
     known = [answer.backends for answer in answers if answer is not None and answer.backends is not None]
     pins = {pid: reasons for proxied in known for pid, reasons in proxied.items()}
     is_complete = len(known) == len(answers)
-    lines = [f"must finish first: {backend.describe()}" for backend in backends if backend.is_slow]
+    lines = [f"{AWAITED_PREFIX}{backend.describe()}" for backend in backends if backend.is_slow]
     for backend in backends:
         if reasons := pins.get(backend.pid):
             reason = f"it cannot move ({'; '.join(reasons)})"

@@ -12,7 +12,7 @@ class HoldRequest(JsonRecord):
     """A request to hold new transactions. It is bound to the lease of the command that needs it."""
 
     lease_id: int
-    """The lease of the acknowledgements, which ends with that of the request."""
+    """The lease of the acknowledgements, which lasts at least as long as the hold."""
     reason: str
     """A noun phrase for messages."""
     database: str | None

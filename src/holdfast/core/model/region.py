@@ -19,10 +19,7 @@ from holdfast.core.model.cluster_state import (
     Region,
 )
 from holdfast.core.model.compatibility import AddedIn
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
 from holdfast.core.model.region_health import RegionHealth

@@ -7,10 +7,7 @@ from typing import Annotated
 
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.compatibility import AddedIn
-from holdfast.core.model.drain import (
-    DEFAULT_DRAIN,
-    DrainOptions,
-)
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.json_record import StrictRecord, get_adapter
 
 

@@ -158,7 +158,7 @@ class ReleaseJobs:
         policy = await self.cluster.read_policy()
         reports = await self.cluster.fetch_reports()
         targets = [node for node in self.release.nodes if policy.is_promotable(node) and reports.get(node)]
-        self.progress(await switch_over(self.cluster, (targets or self.release.nodes)[0]))
+        self.progress(await switch_over(self.cluster, (targets or self.release.nodes)[0], progress=self.progress))
 
     async def _resize_claim_template(self, component: str, size: str) -> None:
         """Change the immutable template of new claims, by replacing the StatefulSet with one that adopts its pods.
@@ -264,7 +264,7 @@ class ReleaseJobs:
             return "a primary" if primary is None or pod is not None else None
         if pod.name == primary:
             await wait_for_switchover_target(self.cluster)
-            self.progress(await switch_over(self.cluster, None))
+            self.progress(await switch_over(self.cluster, None, progress=self.progress))
             return f"{pod.name} to become a standby"
         return await self._evict(pod)
 

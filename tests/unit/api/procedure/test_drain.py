@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -113,3 +113,26 @@ def test_session_is_not_called_direct_without_the_answer_of_every_proxy() -> Non
 def test_invalid_options_are_rejected(value: object) -> None:
     with pytest.raises(ConfigurationError):
         DrainOptions.from_body({"drain": value})
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@in_simulated_time
+async def test_short_transaction_that_cannot_be_held_is_named(is_direct: bool) -> None:
+    drain = await Workload(0.1, is_direct=is_direct).drain()
+    assert [notice.partition(" (")[0] for notice in drain.notices] == ["may interrupt process 7"] * is_direct
+
+
+@in_simulated_time
+async def test_backlog_of_a_report_is_replayed_before_the_hold_and_a_later_conflict_is_named() -> None:
+    loop = asyncio.get_running_loop()
+    blocked = ["n2"]
+    replaying = ["n2", "n3"]
+    loop.call_later(5, blocked.clear)
+    replayed = loop.call_later(9, replaying.remove, "n2")
+    server = DrainedServer("n1", MemoryDcs("main"), KEYS, AsyncMock(return_value=[]), blocked.copy, replaying.copy)
+    drain = Drain(server, DEFAULT_DRAIN, 8)
+    await drain.wait_for_long_work()
+    assert 0 <= loop.time() - replayed.when() < 1
+    blocked.append("n3")
+    async with drain.hold("a test", 1000):
+        assert drain.notices == ["may interrupt the transactions on standby n3, which block its WAL replay"]
