@@ -28,7 +28,9 @@ Pause = Callable[[], Awaitable[object]]
 INSERT = "insert into orders values (%s)"
 SCHEMA = """
 create table orders (id int primary key); create table blocked (id int); create table counter as select 0 as n;
-grant all on orders, blocked, counter to app
+create unlogged table staging as select 200 as id;
+create function announce(int) returns int language plpgsql as $$ begin raise notice '%', $1; return $1; end $$;
+grant all on orders, blocked, counter, staging to app
 """
 
 
@@ -65,7 +67,7 @@ async def pipeline(connection: Connection, pause: Pause) -> None:
 
 
 async def failed_savepoint(connection: Connection, pause: Pause) -> None:
-    await connection.execute("begin; insert into orders values (5); savepoint a")
+    await connection.execute("begin; insert into orders values (announce(5)); savepoint a")
     with pytest.raises(psycopg.errors.UniqueViolation):
         await connection.execute(INSERT, (5,))
     await pause()
@@ -108,11 +110,27 @@ async def different_row(connection: Connection, pause: Pause) -> None:
     assert connection.closed
 
 
+async def different_notice(connection: Connection, pause: Pause) -> None:
+    await connection.execute("begin; insert into orders values (announce(inet_server_port()))")
+    await pause()
+    with pytest.raises(psycopg.errors.AdminShutdown):
+        await connection.execute("commit")
+
+
+async def unlogged_source(connection: Connection, pause: Pause) -> None:
+    """Read a table that is empty on the new primary, where the command tag would match."""
+    await connection.execute("begin; insert into orders select coalesce(max(id), 0) from staging")
+    await pause()
+    with pytest.raises(psycopg.errors.AdminShutdown):
+        await connection.execute("commit")
+
+
 REPLAYED = (
     *(idle_in_transaction, prepared_statements, pipeline, failed_savepoint, running_statement),
     *(contended_row, contended_row, pending_commit),
 )
-MISMATCHED = (different_row,)
+MISMATCHED = (different_row, different_notice)
+UNPROVEN = (unlogged_source,)
 IN_DOUBT = (autocommit_extended, autocommit_simple)
 WAITING_SESSIONS = "select count(*) from pg_stat_activity where wait_event_type = 'Lock' or wait_event = 'SyncRep'"
 
@@ -150,7 +168,7 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
         async with connection:
             await scenario(connection, pause)
 
-    scenarios = (*REPLAYED, *MISMATCHED, *IN_DOUBT)
+    scenarios = (*REPLAYED, *MISMATCHED, *UNPROVEN, *IN_DOUBT)
     connections = [await pair.cluster.connect() for _ in scenarios]
     with pair.n1.session("app") as locking:
         locking.execute("begin; lock table blocked")
@@ -165,9 +183,10 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
     assert get_results(pair) == {
         "replayed": len(REPLAYED),
         "mismatched": len(MISMATCHED),
+        "catalog": len(UNPROVEN),
         "outcome_unknown": len(IN_DOUBT),
     }
-    assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(MISMATCHED + IN_DOUBT)
+    assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(scenarios) - len(REPLAYED)
     assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 8)],)]
     assert pair.n2.query("table counter", "app") == [(2,)]
     events = await pair.cluster.wait_for_events(INTERRUPTED_EVENT, lambda found: any(e.detail["tokens"] for e in found))
@@ -186,6 +205,7 @@ async def test_transaction_with_nothing_to_lose_gets_no_error(pair: Pair, pool_m
         ("begin isolation level serializable", read, "commit"),
         ("begin", read, "rollback"),
         ("begin", read, write, "rollback"),
+        ("begin", "select txid_current()", "rollback"),
     ]
     failing = [
         ("begin", read, read),
@@ -224,8 +244,8 @@ async def test_transaction_with_nothing_to_lose_gets_no_error(pair: Pair, pool_m
     def count_reported(events: list[Event]) -> Counter[str]:
         return sum((Counter(cast(dict[str, int], e.detail.get("transactions"))) for e in events), Counter[str]())
 
-    events = await pair.cluster.wait_for_events("clients.held", lambda found: count_reported(found).total() >= 22)
-    assert count_reported(events) == {"continued": 2, "mismatched": 20}
+    events = await pair.cluster.wait_for_events("clients.held", lambda found: count_reported(found).total() >= 24)
+    assert count_reported(events) == {"continued": 2, "mismatched": 20, "catalog": 2}
 
 
 async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:

@@ -475,6 +475,34 @@ async def test_pending_end_of_a_reading_block_survives_a_mismatch(pooling: str, 
         assert (await harness.fail_over()).endswith(end.upper().encode() + b"\0" + m.ready_for_query(m.IDLE))
 
 
+@both_pool_modes
+@pytest.mark.parametrize("effect", [Effect.UNLOGGED, Effect.LOCKS, Effect.UNKNOWN])
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+async def test_unproven_block_without_a_lock_may_only_roll_back(pooling: str, effect: Effect, end: str) -> None:
+    async with ReplayHarness(pooling) as harness:
+        harness.effect = effect
+        await harness.run("set holdfast.survivable_errors = off", "begin", "select 1")
+        await harness.fail_over()
+        succeeds = end == "rollback" and effect is not Effect.LOCKS
+        assert sqlstates(await harness.run(end)) == ([] if succeeds else ["57P01"])
+        assert b"select 1" not in harness.sent_after_crash
+
+
+@both_pool_modes
+@pytest.mark.parametrize(("effect", "sql"), [(Effect.READS, "select 1"), (Effect.WRITES, "commit")])
+@pytest.mark.parametrize("message", [m.close_statement(b"old"), parsed(b"end", b"rollback")], ids=["close", "parse"])
+async def test_deferred_error_outlasts_a_message_that_needs_a_server(
+    pooling: str, effect: Effect, sql: str, message: bytes
+) -> None:
+    async with ReplayHarness(pooling) as harness:
+        harness.effect = effect
+        await harness.run("begin", "select 1")
+        harness.alter_output = change_row
+        await harness.fail_over()
+        assert not sqlstates(await harness.run(message + m.SYNC_MESSAGE))
+        assert sqlstates(await harness.run(sql)) == ["57P01"]
+
+
 async def test_partly_delivered_result_is_not_replayed() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin")

@@ -29,9 +29,11 @@ class Effect(IntEnum):
     READS = 0
     WRITES = 1
     """It may change this database or the session, or queue a notification."""
-    LOCKS = 2
+    UNLOGGED = 2
+    """It may use an unlogged table or sequence, which a failover resets."""
+    LOCKS = 3
     """It may take an explicit lock."""
-    UNKNOWN = 3
+    UNKNOWN = 4
 
 
 _IMPLICIT: Final = b"implicit"
@@ -69,10 +71,12 @@ _VOLATILE_BUILTINS: Final = {
 _EXCLUDED_STABLE: Final = re.compile(rb"_to_xml|^(txid_current|pg_current_xact_id)(_if_assigned)?$")
 """The first kind reads relations that no word names. A transaction ID can match by chance, but in another epoch."""
 _LOCAL_EXTENSIONS: Final = (
-    "btree_gin, btree_gist, citext, cube, earthdistance, fuzzystrmatch, hstore, intarray, isn, ltree, moddatetime, "
-    "pg_trgm, pgcrypto, seg, unaccent, uuid-ossp"
+    "bloom, btree_gin, btree_gist, citext, cube, dict_int, dict_xsyn, earthdistance, fuzzystrmatch, hstore, intarray, "
+    "isn, ltree, moddatetime, pg_trgm, pgcrypto, postgis, seg, unaccent, uuid-ossp, vector"
 )
-"""Extensions supplied with PostgreSQL whose compiled functions only compute values."""
+"""Extensions whose compiled functions only compute values."""
+_EXCLUDED_COMPILED: Final = "checkauthtrigger, gettransactionid, st_fromflatgeobuftotable"
+"""The exceptions, all from PostGIS. They check a lock, return the transaction ID, and create a table."""
 
 # pg_depend omits built-in functions, so stored expressions are searched for OIDs. Nothing here locks a user's relation.
 _OBJECTS_SQL: Final = f"""
@@ -119,7 +123,8 @@ UNION ALL SELECT 'r' || inhrelid, 'use', 'r' || inhparent FROM pg_inherits WHERE
 UNION ALL SELECT 'implicit', 'write', 'p' || evtfoid FROM pg_event_trigger
   WHERE $4 AND evtevent IN ('ddl_command_start', 'ddl_command_end') AND 'SELECT INTO' = ANY (evttags) IS NOT FALSE
 UNION ALL SELECT 'r' || oid, 'effect',
-    CASE WHEN relkind IN ('r', 'p', 'v', 'm', 'S', 'c', 'i', 'I', 't') THEN 'READS' ELSE 'UNKNOWN' END
+    CASE WHEN relkind NOT IN ('r', 'p', 'v', 'm', 'S', 'c', 'i', 'I', 't') THEN 'UNKNOWN'
+      WHEN relpersistence = 'u' THEN 'UNLOGGED' ELSE 'READS' END
   FROM pg_class WHERE oid = ANY ($3)
 UNION ALL SELECT key, CASE provolatile WHEN 'v' THEN 'volatile' ELSE 'stable' END, proname::text
   FROM routines WHERE oid < 16384
@@ -129,10 +134,14 @@ UNION ALL SELECT key, 'effect', CASE
       OR prolang = 12 AND prosrc ~ '^(multi)?range_constructor[0-3]$'
       OR prolang IN (12, 13) AND (SELECT extname FROM pg_extension e WHERE e.oid = (
         SELECT refobjid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = routines.oid AND deptype = 'e'
-      )) = ANY ('{{{_LOCAL_EXTENSIONS}}}')
-    THEN CASE provolatile WHEN 'v' THEN 'WRITES' ELSE 'READS' END ELSE 'UNKNOWN' END
+      )) = ANY ('{{{_LOCAL_EXTENSIONS}}}') AND proname <> ALL ('{{{_EXCLUDED_COMPILED}}}')
+    THEN CASE WHEN provolatile = 'v' AND 'internal'::regtype::oid <> ALL (proargtypes) THEN 'WRITES' ELSE 'READS' END
+    ELSE 'UNKNOWN' END
   FROM routines WHERE oid >= 16384"""
-"""The rows for `EffectGraph.add`. The languages 12 and 13 are internal and C."""
+"""The rows for `EffectGraph.add`. The languages 12 and 13 are internal and C.
+
+Index support functions, which take the type internal, are volatile only because they declare nothing.
+"""
 
 
 @dataclass(slots=True)
@@ -230,7 +239,8 @@ class EffectGraph:
     def rate(self, code: CodeSummary) -> Effect | set[bytes]:
         """Return the highest effect that ``code`` can reach, or the keys that must be added first."""
         result = self._follow(code, is_writing=False) if code.effect is Effect.READS else code.effect
-        return self._follow(code, is_writing=True) if result in (Effect.WRITES, Effect.LOCKS) else result
+        may_write = isinstance(result, Effect) and Effect.READS < result < Effect.UNKNOWN
+        return self._follow(code, is_writing=True) if may_write else result
 
     def _follow(self, code: CodeSummary, *, is_writing: bool) -> Effect | set[bytes]:
         effect = Effect.READS

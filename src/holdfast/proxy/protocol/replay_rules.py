@@ -36,7 +36,7 @@ class IneligibleReason(StrEnum):
     LOCK = "lock"
     """It took a lock that may protect work outside the database."""
     CATALOG = "catalog"
-    """The catalog does not show that it acts only inside the database."""
+    """The catalog does not show that it acts only inside the database, and uses nothing unlogged."""
     PARTIAL_RESULT = "partial_result"
     """The client has received only some rows of a result."""
     ALREADY_REPLAYED = "already_replayed"
@@ -98,11 +98,13 @@ class ReplayPlan:
     """All statements that the lost server has received."""
     has_partial_batch: bool
     """True if the client has received part of the response to the last exchange's batch."""
+    notices: Sequence[bytes]
+    """The notices before the last of the exchanges' responses. Like a row, a notice can show a generated value."""
 
 
 def normalize(response: bytes) -> bytes:
     """Reduce a server message to what must match. The source line of an error differs between minor versions."""
-    if response[0] != m.ERROR:
+    if response[0] not in (m.ERROR, m.NOTICE):
         return response
     report = m.read_error_report(response[HEADER_BYTES:])
     return m.error(report.sqlstate, report.text, detail=report.detail).encode()
@@ -130,8 +132,8 @@ def plan_replay(
     ``prepared`` is `SessionState.prepared` at its start. ``is_committing`` tells whether a tracked commit is pending.
     """
     batches = _split_batches(requests, _ENDS_BATCH)
-    answers = _split_batches(responses, frozenset((m.READY_FOR_QUERY,)))
-    answers = [[normalize(message) for message in answer if message[0] not in ASYNC_MESSAGES] for answer in answers]
+    received = _split_batches(responses, frozenset((m.READY_FOR_QUERY,)))
+    answers = [[normalize(message) for message in answer if message[0] not in ASYNC_MESSAGES] for answer in received]
     if len(answers) > len(batches) or not all(map(_is_aligned, batches, answers + [[]] * len(batches))):
         return IneligibleReason.STATEMENT
     first = max((index + 1 for index, answer in enumerate(answers) if _IDLE_READY in answer), default=0)
@@ -156,7 +158,20 @@ def plan_replay(
         position = stop
     unanswered = b"".join(messages[position : end + 1])
     remainder = b"".join(messages[end + 1 :])
-    return ReplayPlan(exchanges, unanswered, remainder, summarize_messages(messages, prepared), bool(partial))
+    code = summarize_messages(messages, prepared)
+    return ReplayPlan(exchanges, unanswered, remainder, code, bool(partial), _list_notices(received[first:]))
+
+
+def _list_notices(answers: Iterable[Sequence[bytes]]) -> list[bytes]:
+    messages = list(chain.from_iterable(answers))
+    while messages and messages[-1][0] in ASYNC_MESSAGES:  # those of the interrupted statement, or of the shutdown
+        messages.pop()
+    return [normalize(message) for message in messages if message[0] == m.NOTICE]
+
+
+def summarize_batch(batch: bytes, prepared: Mapping[bytes, bytes]) -> CodeSummary:
+    """Apply `summarize_messages` to consecutive messages."""
+    return summarize_messages((batch[start:end] for _, start, end in iter_messages(batch)), prepared)
 
 
 def summarize_messages(messages: Iterable[bytes], prepared: Mapping[bytes, bytes]) -> CodeSummary:

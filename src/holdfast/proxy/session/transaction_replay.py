@@ -55,6 +55,7 @@ class TransactionReplay:
         self._session = session
         self._on_end = on_end
         self._expected = deque(response for exchange in plan.exchanges for response in exchange.responses)
+        self._expected_notices = deque(plan.notices)
         self._has_output = asyncio.Event()
         self._may_commit = False  # the session has been given the unanswered requests
         self._has_ended = False
@@ -90,15 +91,21 @@ class TransactionReplay:
             if kind in ASYNC_MESSAGES:
                 if kind != m.NOTICE or not self._expected:  # the client has received the notices before
                     unseen += output[start:end]
+                elif self._expected_notices and normalize(output[start:end]) == self._expected_notices[0]:
+                    self._expected_notices.popleft()
             elif not self._expected:
                 self._succeed()
                 return unseen + output[start:]
-            elif normalize(output[start:end]) == self._expected[0]:
+            elif self._is_expected(output[start:end]):
                 self._expected.popleft()
             else:
                 self._fail(ReplayResult.MISMATCHED)
                 break
         return unseen
+
+    def _is_expected(self, response: bytes) -> bool:
+        lacks_notice = len(self._expected) == 1 and bool(self._expected_notices)
+        return normalize(response) == self._expected[0] and not lacks_notice
 
     async def _run(self, plan: ReplayPlan) -> None:
         session = self._session
