@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing
 from itertools import product
@@ -16,10 +17,11 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.server_connection import log_in
 from holdfast.proxy.protocol.effects import Effect, summarize_texts
 from tests.integration.proxy.test_admission import set_policy
-from tests.integration.proxy.test_transaction_replay import WAITING_SESSIONS, enable_replay, get_results
+from tests.integration.proxy.test_transaction_replay import WAITING_SESSIONS, Connection, enable_replay, get_results
 from tests.support.proxy.cluster import Cluster, Pair, until
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import PASSWORD, Server
+from tests.support.proxy.standby_reads import AUTO, both_pool_modes, wait_for_standby_read
 
 pytestmark = pytest.mark.live
 
@@ -128,9 +130,39 @@ async def test_outside_effect_happens_once_unless_the_operator_declares_it_safe(
         assert get_results(pair) == {"replayed": 1, "catalog": len(errors)}
 
 
+@both_pool_modes
+async def test_outside_effect_of_a_routed_read_happens_once(pair: Pair, scratch: Server, pooling: str) -> None:
+    await enable_replay(pair, pooling)
+    await asyncio.to_thread(create_outside_effects, pair.n1, scratch)
+    views = """create view failing as select 1 / (ok <> pg_is_in_recovery())::int from foreign_view;
+        create view sleeping as select pg_sleep(60 * (ok = pg_is_in_recovery())::int)::text from compiled_view;
+        grant select on failing, sleeping to app"""
+    pair.n1.query(views, "app")
+    await until(lambda: pair.n2.query("select to_regclass('failing') is not null", "app") == [(True,)])
+    runs: Counter[str] = Counter()
+
+    async def repeat_until_error(connection: Connection, view: str, sequence: str) -> None:
+        while True:  # the primary answers while the standby's position is not known
+            await wait_for_standby_read(pair, connection)
+            runs[sequence] += 1
+            await connection.execute(f"table {view}")
+
+    async with asyncio.timeout(60), await pair.cluster.connect(options=AUTO) as connection:
+        with pytest.raises(psycopg.errors.DivisionByZero):
+            await repeat_until_error(connection, "failing", "foreign_view")
+        reading = asyncio.create_task(repeat_until_error(connection, "sleeping", "compiled_view"))
+        await until(lambda: bool(pair.n2.query("select 1 from pg_stat_activity where wait_event = 'PgSleep'")))
+        await asyncio.to_thread(pair.n2.kill)
+        with pytest.raises(psycopg.OperationalError):
+            await reading
+    effects = scratch.query("select sequencename, last_value from pg_sequences where last_value > 0", "scratch")
+    assert dict(effects) == runs
+
+
 SCHEMA = """
 create extension pg_stat_statements; create extension citext; create extension pgcrypto; create extension pg_trgm;
-create extension hstore; create extension btree_gist; create extension "uuid-ossp";
+create extension bloom; create extension dict_int; create extension hstore;
+create extension btree_gist; create extension "uuid-ossp";
 create type span as range (subtype = float8); create domain positive as int check (value > 0);
 create function outside(int) returns int immutable language internal as 'int4abs';
 create function fire() returns trigger language plpgsql as 'begin perform outside(1); return new; end';
@@ -159,6 +191,7 @@ CASES = {
         ("", "set work_mem = 100"),
         ("create view v as select nextval('users_id_seq')", "table s.v"),
     ],
+    Effect.UNLOGGED: [("create unlogged table u (); create view v as table u", "table s.v")],
     Effect.LOCKS: [
         ("", "select from users for no key\nupdate"),
         ("create view v as table t for share", "table s.v"),

@@ -20,6 +20,7 @@ from holdfast.proxy.admission import budget, query_limit
 from holdfast.proxy.admission import throttle as throttle_module
 from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.pool import requeue
 from tests.integration.proxy.test_admission import Connection, set_policy
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.servers import Server
@@ -196,6 +197,27 @@ async def test_running_reads_are_queued_again_when_another_proxy_suffers(
     await set_policy(overload.cluster, commit_tracking=False, throttling="off")
     await overload.wait_until_blocked(3)
     assert await overload.finish() == [1, 1, 1]
+
+
+async def test_running_read_with_a_lasting_effect_is_not_repeated(
+    overload: Overload, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = []
+    cancel = requeue._cancel
+
+    async def observe(connection: Any, executions: Any) -> int:
+        attempts.append(len(executions))
+        return await cancel(connection, executions)
+
+    monkeypatch.setattr(requeue, "_cancel", observe)
+    view = "create or replace view emitting as select pg_logical_emit_message(false, 'test', '')"
+    shared_primary.query(f"{view}; grant select on emitting to public", "app")
+    for _ in range(3):
+        await overload.start("select count(*) from emitting, throttled")
+    await overload.wait_until_blocked(3)
+    await overload.sample_until(lambda: attempts, SUFFERING)
+    assert (sum(attempts), await overload.finish()) == (0, [1, 1, 1])
+    shared_primary.query("drop view emitting", "app")
 
 
 async def test_running_writes_are_never_cancelled(overload: Overload) -> None:

@@ -17,6 +17,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
+from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.reads.standby_selection import EpochLsn, StandbyEligibility
 from holdfast.proxy.reads.standbys import ReadReplica
 from tests.support.proxy.cluster import Pair, fetch, until
@@ -96,6 +97,7 @@ class RoutedHarness(SessionHarness):
         self.session.replies.set_reported_parameters(parameters)
         replicas = self.endpoint.replicas
         replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
+        self.endpoint.replays.effects.rate = self._rate  # type: ignore[method-assign,assignment]
         self.primary = self.backends[0]
         self.primary.connection.parameters.update(parameters)
         self.replica = ReadReplica(replicas, replace(self._target, node="n2", is_primary=False))
@@ -110,6 +112,9 @@ class RoutedHarness(SessionHarness):
         self.sampled()
         self.reads.on_response()  # treats earlier activity as a write
         self.sampled()
+
+    async def _rate(self, *arguments: object) -> Effect:
+        return Effect.READS  # these servers have no catalog
 
     def new_reader(self) -> Backend:
         """Add an idle standby connection to the pool."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from holdfast.core.config.policy import ReadRoute
@@ -91,6 +93,7 @@ async def test_long_unanswered_read_is_retried_on_primary_unless_standby_is_down
     sampler = harness.replica.sampler
     sampler.failures, sampler.is_down = 2, is_down
     harness.endpoint.replicas.on_sample_failure(sampler)
+    await asyncio.sleep(0)  # the catalog check runs in a task
     assert bytes(harness.primary.sink.written) == (b"" if is_down else READ)
     assert (b"was not committed" in harness.sink.written) is is_down
 
@@ -109,6 +112,7 @@ async def test_unanswered_read_goes_to_primary_when_standby_is_excluded(harness:
     replicas = harness.endpoint.replicas
     replicas._update_lag_state(harness.replica.sampler, 20_000.0)
     assert not harness.replica.active_reads
+    await asyncio.sleep(0)  # the catalog check runs in a task
     assert bytes(harness.primary.sink.written) == READ
 
 
@@ -153,6 +157,7 @@ async def test_unanswered_read_goes_to_primary_when_standby_record_changes(harne
     replicas.routing.get_primary = lambda: None  # type: ignore[method-assign]
     replicas.reroute()
     assert not harness.standby.connection.is_open
+    await asyncio.sleep(0)  # the catalog check runs in a task
     assert bytes(harness.primary.sink.written) == READ
 
 
@@ -285,6 +290,7 @@ async def test_rows_before_an_error_on_a_standby_are_not_delivered(harness: Rout
     harness.standby.pending += m.ready_for_query(m.IDLE)
     while harness.standby.pending:
         harness.answer(percent)
+    await asyncio.sleep(0)  # the catalog check runs in a task
     assert (bytes(harness.sink.written), bytes(harness.primary.sink.written)) == (b"", READ)
     assert harness.replica.pools.list_idle() == [harness.standby.connection]
 

@@ -183,6 +183,7 @@ class Endpoint:
             partial(
                 cancel_excess,
                 log_in=lambda target, login, timeout_ms: log_in(self.reactor, target, login, self.users, timeout_ms),
+                rate=self.replays.effects.rate,
             ),
         )
         self.throttle.get_timeouts = lambda: self.settings.timeouts

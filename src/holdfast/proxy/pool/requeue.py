@@ -7,6 +7,7 @@ process, and a saturated server starts only a few per second.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Protocol
@@ -21,12 +22,15 @@ from holdfast.proxy.pool.server_connection import (
     ServerRefusedError,
     ServerUnavailableError,
 )
+from holdfast.proxy.protocol.effects import CodeSummary, Effect
 from holdfast.proxy.routing.router import ServerTarget
 
 log = structlog.get_logger(__name__)
 
 LogIn = Callable[[ServerTarget, dict[str, str], int], Awaitable[ServerConnection]]
 """Function that opens a connection with startup parameters and a timeout in milliseconds."""
+RateEffect = Callable[[ServerConnection, CodeSummary, float], Awaitable[Effect]]
+"""See `EffectChecker.rate`."""
 _CANCEL_SQL: Final = """
 SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.unnest($1::pg_catalog.int4[]) AS pid
  WHERE pid OPERATOR(pg_catalog.<>) ALL($2::pg_catalog.int4[])
@@ -44,11 +48,14 @@ class RunningExecution(Protocol):
     def find_interruptible(self) -> ServerConnection | None:
         """Return the connection that runs the statement, if it is safe to cancel."""
 
+    def summarize_repeated(self) -> CodeSummary:
+        """Return the code that must pass the catalog check, because it would run again after a cancellation."""
+
     def interrupt(self) -> Callable[[bool], None]:
         """Withhold the response. Call the result with True once no signal is in transit, or False if one may be."""
 
 
-async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn) -> int:
+async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn, rate: RateEffect) -> int:
     """Cancel those of ``executions`` for which that is safe, and return their number."""
     by_login: dict[tuple[ServerTarget, str, str], list[tuple[RunningExecution, ServerConnection]]] = defaultdict(list)
     for execution in executions:
@@ -63,10 +70,32 @@ async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn) -
             log.info("throttle.requeue_failed", user=user, database=database, reason=str(error))
             continue
         try:
-            count += await _cancel(connection, [pair for pair in candidates if pair[0].find_interruptible() is pair[1]])
+            async with asyncio.timeout(timeout_ms / 1000):
+                repeatable = await _select_repeatable(connection, candidates, rate)
+            count += await _cancel(connection, repeatable)
+        except (ServerUnavailableError, ProtocolViolationError, TimeoutError) as error:
+            log.info("throttle.requeue_failed", user=user, database=database, reason=str(error) or "timeout")
         finally:
             connection.close()
     return count
+
+
+async def _select_repeatable(
+    connection: ServerConnection, candidates: list[tuple[RunningExecution, ServerConnection]], rate: RateEffect
+) -> list[tuple[RunningExecution, ServerConnection]]:
+    """Return those without an outside effect. A session may begin another statement while the catalog is read."""
+    began_at_s = time.time()
+    proven: list[CodeSummary] = []
+    for execution, server in candidates:
+        if execution.find_interruptible() is not server or (code := execution.summarize_repeated()) in proven:
+            continue
+        if await rate(connection, code, began_at_s) is not Effect.UNKNOWN:
+            proven.append(code)
+    return [
+        (execution, server)
+        for execution, server in candidates
+        if execution.find_interruptible() is server and execution.summarize_repeated() in proven
+    ]
 
 
 async def _cancel(connection: ServerConnection, executions: list[tuple[RunningExecution, ServerConnection]]) -> int:

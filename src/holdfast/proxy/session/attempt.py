@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.fast_batch import BATCH_BYTES_MAX, iter_messages
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
 
@@ -19,10 +20,21 @@ class EarlierLoss(NamedTuple):
     """True if the batch must now run read-only, and no error may claim that it was never executed."""
 
 
+class PendingCheck(NamedTuple):
+    """The catalog check that a read must pass before it runs again."""
+
+    failed_at_s: float
+    """Unix time."""
+    error: m.ErrorReport
+    """The answer to the read if it does not pass."""
+    is_server_error: bool = False
+    """True if a standby has sent that error, which therefore does not end the session."""
+
+
 class Attempt:
     """The current batch and the start of its transaction. With the replay policy, `TransactionRecord` has the rest."""
 
-    __slots__ = ("earlier_loss", "preamble", "sent", "withheld")
+    __slots__ = ("earlier_loss", "pending_check", "preamble", "sent", "withheld")
 
     def __init__(self) -> None:
         self.sent: bytes | None = None
@@ -32,6 +44,7 @@ class Attempt:
         self.withheld = b""
         """Output that the client has not received, so that another server can still answer instead."""
         self.earlier_loss: EarlierLoss | None = None
+        self.pending_check: PendingCheck | None = None
 
     @property
     def is_read_only(self) -> bool:
@@ -51,9 +64,18 @@ class Attempt:
         if earlier_loss is not None and not self.is_read_only:
             self.earlier_loss = earlier_loss
 
+    def require_check(self, check: PendingCheck) -> None:
+        self.pending_check = check
+
+    def is_server_error(self, report: m.ErrorReport) -> bool:
+        """Return whether ``report`` is a standby's answer to the first attempt."""
+        check = self.pending_check
+        return check is not None and check.is_server_error and report is check.error
+
     def on_attached(self) -> None:
-        """Forget the preamble, which the new connection has run."""
+        """Forget the preamble and the check, which the new connection has run."""
         self.preamble = ()
+        self.pending_check = None
 
     def withhold(self, output: bytes) -> None:
         self.withheld += output
@@ -84,3 +106,4 @@ class Attempt:
         self.forget_connection()
         self.preamble = ()
         self.earlier_loss = None
+        self.pending_check = None

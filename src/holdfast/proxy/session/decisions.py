@@ -12,7 +12,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
 from holdfast.proxy.reads.standbys import RoutedWork
-from holdfast.proxy.session.attempt import EarlierLoss
+from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +31,7 @@ class Restart:
     batch: bytes = b""
     """The client's messages to send again."""
     earlier_loss: EarlierLoss | None = None
+    check: PendingCheck | None = None
 
 
 @dataclass(frozen=True, slots=True)

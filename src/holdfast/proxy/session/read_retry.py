@@ -1,4 +1,4 @@
-"""The catalog check before a lost read is retried. A read-only transaction does not prevent outside effects."""
+"""The catalog check before a read runs again. Neither a standby nor READ ONLY prevents outside effects."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
 from holdfast.proxy.protocol.effects import Effect
-from holdfast.proxy.protocol.fast_batch import iter_messages
-from holdfast.proxy.protocol.replay_rules import IneligibleReason, summarize_messages
+from holdfast.proxy.protocol.replay_rules import IneligibleReason, summarize_batch
 from holdfast.proxy.session.decisions import Reject
 from holdfast.proxy.session.restart import is_declared_safe
 from holdfast.proxy.session.view import SessionView
@@ -20,12 +18,12 @@ async def acquire_for_retry(
     session: SessionView, batch: bytes, acquire: Callable[[], Awaitable[ServerConnection | Reject]]
 ) -> ServerConnection | Reject:
     """Return the result of ``acquire``, or an error if that server's catalog does not show ``batch`` to be safe."""
-    loss = session.attempt.earlier_loss
-    assert loss is not None
+    check = session.attempt.pending_check
+    assert check is not None
     if is_declared_safe(session):
         return await acquire()
     endpoint = session.endpoint
-    code = summarize_messages((batch[start:end] for _, start, end in iter_messages(batch)), session.state.prepared)
+    code = summarize_batch(batch, session.state.prepared)
     deadline_s = asyncio.get_running_loop().time() + endpoint.settings.timeouts.hold_timeout_ms / 1000
     with suppress(TimeoutError):
         while True:
@@ -34,13 +32,14 @@ async def acquire_for_retry(
                 return server
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    effect = await endpoint.replays.effects.rate(server, code, loss.lost_at_s)
+                    effect = await endpoint.replays.effects.rate(server, code, check.failed_at_s)
             except ServerUnavailableError:
                 continue  # a pooled connection may lead to the server that has failed
             if effect is not Effect.UNKNOWN:
                 return server
             server.close()
-            endpoint.replays.results.update([IneligibleReason.CATALOG])
-            endpoint.counters.record_unknown_outcome(session.permit.traffic_class)
+            if not check.is_server_error:
+                endpoint.replays.results.update([IneligibleReason.CATALOG])
+                endpoint.counters.record_unknown_outcome(session.permit.traffic_class)
             break
-    return Reject(build_outcome_unknown_error(loss.reason))
+    return Reject(check.error)

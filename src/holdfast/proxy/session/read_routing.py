@@ -35,6 +35,7 @@ from holdfast.proxy.protocol.proxy_commands import (
     get_wait_for_token,
     is_setting_command,
 )
+from holdfast.proxy.protocol.stateful_objects import Hazards
 from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica, RoutedWork
 from holdfast.proxy.session.decisions import Reject, Wait
@@ -181,7 +182,7 @@ class ReadRouter:
             and not (session.pool_handle is not None and session.state.prepared_by_sql)
             and (session.server is None or session.server.is_settled)
             and self._keeps_isolation()
-            and not session.catalog.hazards.is_named_in(text)
+            and not _needs_primary(session.catalog.hazards, text)
             and session.replies.reported_parameters.get("standard_conforming_strings") == "on"
             and not session.endpoint.databases.is_database_paused(session.login.database)
             and not session.endpoint.databases.holds.is_draining
@@ -355,8 +356,8 @@ class ReadRouter:
         endpoint = self._session.endpoint
         server = work.server
         is_usable = server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
-        may_leave_state = bool(work.text) and work.catalog.hazards.is_named_in(work.text)
-        if is_usable and not may_leave_state and self._keeps_isolation(server) and self._align_parameters(work):
+        needs_primary = bool(work.text) and _needs_primary(work.catalog.hazards, work.text)
+        if is_usable and not needs_primary and self._keeps_isolation(server) and self._align_parameters(work):
             work.catalog.record_standby_use(server)
             return work
         work.give_back()
@@ -378,6 +379,11 @@ class ReadRouter:
             log.warning("replica.parameter_mismatch", node=work.server.target.node, parameters=names, fix=fix)
             self._eligibility_cache.record_failure(work.text or _ANY_TRANSACTION, _NOT_SUPPORTED)
         return not names
+
+
+def _needs_primary(hazards: Hazards, text: bytes) -> bool:
+    """Return whether a read may leave session state, or is known to have an effect that rules out a second attempt."""
+    return hazards.is_named_in(text) or (hazards.untracked is not None and hazards.untracked.is_named_in(text))
 
 
 def _is_catalog_due(work: RoutedWork) -> bool:

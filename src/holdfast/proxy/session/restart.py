@@ -9,9 +9,11 @@ from typing import Final
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.commit_settings import SKIPS_WAIT
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
+from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import StatementKind, Writes, classify_statement, has_parameters
 from holdfast.proxy.protocol.connection_loss import (
@@ -27,7 +29,7 @@ from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, p
 from holdfast.proxy.protocol.requests import Portals
 from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES, PendingResponse
-from holdfast.proxy.session.attempt import EarlierLoss
+from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck
 from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
 from holdfast.proxy.session.confirmation import describe_interrupted_commit
 from holdfast.proxy.session.decisions import Restart
@@ -120,7 +122,15 @@ def plan_move(session: SessionView, *, ends_next: bool = False) -> Restart | Non
 def plan_fallback(session: SessionView) -> Restart | None:
     """Return the way to run on the primary a read that has failed on a standby, or None if it is too late."""
     action = decide(Cause.STANDBY_FAILED, _describe_session(session) | _describe_batch(session))
-    return Restart(batch=session.attempt.sent or b"") if action is Action.RESEND else None
+    if action is not Action.RESEND:
+        return None
+    check = PendingCheck(time.time(), build_outcome_unknown_error("the standby's response could not be used"))
+    output = session.attempt.withheld
+    for kind, start, end in iter_messages(output):
+        if kind == m.ERROR and end <= len(output):
+            error = m.read_error_report(output[start + HEADER_BYTES : end])
+            check = PendingCheck(check.failed_at_s, error, is_server_error=not error.is_fatal)
+    return Restart(batch=session.attempt.sent or b"", check=check)
 
 
 def plan_requeue(session: SessionView, *, is_canceled: bool) -> tuple[Action, Restart]:
@@ -198,11 +208,12 @@ class Interruption:
 
     def build_restart(self) -> Restart:
         """Return the way to carry out `Action.RESEND` or `Action.RESEND_READ_ONLY`."""
+        check = PendingCheck(self.lost_at_s, build_outcome_unknown_error(self.reason))
         if self.cause is Cause.STANDBY_FAILED:
-            return Restart(batch=self.batch)
+            return Restart(batch=self.batch, check=check)
         may_have_written = self.next_action is Action.RESEND_READ_ONLY
         loss = EarlierLoss(self.server.target.node, self.lost_at_s, self.reason, may_have_written)
-        return Restart(batch=self.batch, earlier_loss=loss)
+        return Restart(batch=self.batch, earlier_loss=loss, check=check)
 
     def cancel(self) -> None:
         """Record a cancel request. The outcome is still resolved, but nothing is sent again."""

@@ -369,7 +369,8 @@ class Session(FastPath):
         self.end_idle_batch()
         if self.phase not in (Phase.TRACKING, Phase.WAITING):
             return None
-        is_recovering = self._recovery or self.attempt.earlier_loss or self._unreported_loss
+        is_retrying = self.attempt.earlier_loss or self.attempt.pending_check
+        is_recovering = self._recovery or is_retrying or self._unreported_loss
         is_unfinished = self.routed or self.rejection
         is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
         if is_recovering or is_unfinished or is_partial or self.is_client_backlogged:
@@ -997,6 +998,7 @@ class Session(FastPath):
         response = self._find_fallback(report, request)
         report = self._adjust_for_retry(report)
         is_survivable = report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self)
+        is_survivable |= self.attempt.is_server_error(report)
         self.attempt.end()
         batch = RejectedBatch(report, queue.status, self.requests.texts, self.requests.portals)
         batch.add(request)
@@ -1483,7 +1485,8 @@ class Session(FastPath):
             self.client_parser.push_back(restart.batch)
         if restart.batch and self.record is not None:
             self.record.clear()
-        if self.attempt.is_read_only:
+        if restart.check is not None:
+            self.attempt.require_check(restart.check)
             # In a task, so that other connections to the same server are known to be lost by then.
             self._start_wait(Wait(partial(acquire_for_retry, self, restart.batch, self._acquire_server)))
         self._resume()

@@ -24,13 +24,15 @@ from holdfast.proxy.admission.throttled_queries import Prediction
 from holdfast.proxy.errors import build_writes_rejected_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import Writes
+from holdfast.proxy.protocol.effects import CodeSummary
 from holdfast.proxy.protocol.prerequisites import list_upcoming
+from holdfast.proxy.protocol.replay_rules import summarize_batch
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
 from holdfast.proxy.session.phase import Phase
-from holdfast.proxy.session.restart import list_batch_statements, plan_move, plan_requeue
+from holdfast.proxy.session.restart import is_declared_safe, list_batch_statements, plan_move, plan_requeue
 from holdfast.proxy.session.view import SessionView
 
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
@@ -310,6 +312,12 @@ class SessionThrottling:
             return session.server if is_single and queue.status == m.IDLE and not session.state.pins else None
         action, _ = plan_requeue(session, is_canceled=False)
         return session.server if action is Action.CANCEL else None
+
+    def summarize_repeated(self) -> CodeSummary:
+        session = self._session
+        if self.keeps_deadlocking or is_declared_safe(session):
+            return CodeSummary()
+        return summarize_batch(session.attempt.sent or b"", session.state.prepared)
 
     def interrupt(self) -> Callable[[bool], None]:
         return self._session.begin_cancellation(ThrottleCancellation(is_deadlock=self.keeps_deadlocking))
