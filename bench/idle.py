@@ -62,7 +62,7 @@ def report_progress(message: str) -> None:
 def find_host_processes(cluster: HostCluster) -> Processes:
     services = {}
     for node in cluster.nodes:
-        handles = {component: cluster.hosts[node].find_service(unit) for component, unit in UNITS.items()}
+        handles = {component: cluster.hosts[node].find_main_process(unit) for component, unit in UNITS.items()}
         if cluster.vip is None:
             del handles["vip"]
         for component, handle in {**handles, POSTGRESQL: cluster.postmaster(node)}.items():

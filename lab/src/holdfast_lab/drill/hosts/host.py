@@ -242,11 +242,18 @@ class Host(NamespaceHost):
             self._found = {_read_pid_on_host(process): process for process in self.list_processes()}
         return self._found.get(pid_on_host)
 
+    def find_main_process(self, unit: str) -> ProcessHandle | None:
+        """Return the process from which all others of a unit descend, if it is running."""
+        return None if self.init_process is None else self.find_process(self._read_main_pid(unit))
+
+    def _read_main_pid(self, unit: str) -> int:
+        return int(self.run(f"systemctl show --property=MainPID --value {unit}"))
+
     def find_service(self, unit: str) -> ProcessHandle | None:
         """Return the main process of a unit, if it is running; for the proxy, the child that does its work."""
         if self.init_process is None:
             return None
-        pid = int(self.run(f"systemctl show --property=MainPID --value {unit}"))
+        pid = self._read_main_pid(unit)
         if unit == "holdfast-proxy" and pid:
             has_child = f"grep -qs {ENABLING_VARIABLE} /proc/{pid}/environ"
             children = self.run(f"{has_child} && cat /proc/{pid}/task/{pid}/children 2>/dev/null || true").split()
