@@ -31,7 +31,8 @@ from holdfast.core.model.proxy_peers import (
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import DcsEntry, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.proxy.group import WorkerGroup
-from holdfast.system import schedule
+from holdfast.proxy.predecessors import ask_predecessors, merge_replies
+from holdfast.system import overlap, schedule
 from holdfast.system.http_server import HttpRoute
 from holdfast.system.security.tls import get_client_context, get_proxy_api_name
 from holdfast.system.security.tokens import Tokens
@@ -76,6 +77,8 @@ def create_peer_route(tokens: PeerTokens, answer: Callable[[int, PeerRequest], A
         except ValueError:
             return web.json_response({"ok": False, "message": "malformed request"}, status=400)
         reply = await answer(worker, parsed)
+        if overlap.predecessor_sockets:
+            reply = merge_replies([reply, await ask_predecessors(parsed)])
         return web.json_response(text=reply.model_dump_json())
 
     return HttpRoute("POST", PEER_PATH, handle, tokens)
@@ -118,6 +121,7 @@ class ProxyPeers:
         self._prefix = DcsKeys(settings.cluster.name).proxy_addresses
         numbers = range(1, group.count + 1) if group.number else ()
         self._siblings = [_Peer(None, number) for number in numbers if number != group.number]
+        self._predecessors = _Peer(None, 0)
         self._remote: dict[str, _Peer] = {}
         self._http_session: aiohttp.ClientSession | None = None
         self._tasks: set[asyncio.Task[object]] = set()
@@ -150,7 +154,8 @@ class ProxyPeers:
             self._remote[entry.key] = peer
 
     def _list_peers(self) -> list[_Peer]:
-        return [*self._siblings, *self._remote.values()]
+        replaced = [self._predecessors] if overlap.predecessor_sockets else []
+        return [*replaced, *self._siblings, *self._remote.values()]
 
     async def cancel(self, key: CancelKey) -> None:
         """Return when the process that has issued the key has delivered the request, or when none has claimed it.
@@ -215,6 +220,8 @@ class ProxyPeers:
         return reply
 
     async def _send(self, peer: _Peer, request: PeerRequest) -> PeerReply:
+        if peer is self._predecessors:
+            return await ask_predecessors(request)
         if peer.api_url is None:
             replies: list[PeerReply] = await self._group.call_siblings(PEER_HANDLER, request, only=peer.worker)
             return replies[0] if replies else PeerReply()

@@ -12,6 +12,7 @@ from holdfast.core.config.settings import ProxySettings
 from holdfast.dcs.interface import Dcs
 from holdfast.proxy.garbage_collection import collect_garbage_when_idle
 from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.predecessors import TAKEOVER_REQUEST, ask_predecessors
 from holdfast.proxy.replacement import Replacement
 from holdfast.proxy.run import Proxy
 from holdfast.system import daemon, systemd
@@ -42,7 +43,8 @@ async def run_proxy(
     await proxy.start(inherited)
     proxy.start_process_services()
     tasks = [asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))]
-    replacement = Replacement(proxy.ports.api_sockets, proxy.ports.close_status_port, read_settings)
+    replacement = Replacement(proxy.ports.api_sockets, proxy.ports.close_status_port, read_settings, proxy.answer_peer)
+    await ask_predecessors(TAKEOVER_REQUEST)
     systemd.notify_ready()
     try:
         await proxy.run_until(stopping)

@@ -8,20 +8,20 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from operator import attrgetter
 from typing import Final
 
+import structlog
+
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.config.timeouts import (
-    DETACHED_PROXY_EXIT_S,
-    NEXT_PROXY_POLL_S,
-    NEXT_PROXY_START_S,
-    RESTART_SIGNAL_DELAY_S,
-)
+from holdfast.core.config.timeouts import DETACHED_PROXY_EXIT_S, NEXT_PROXY_START_S, RESTART_SIGNAL_DELAY_S
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
+from holdfast.proxy.predecessors import TAKEOVER_REQUEST, serve_successors
 from holdfast.system import overlap, systemd
-from holdfast.system.waiting import Wait
+
+log = structlog.get_logger(__name__)
 
 _get_addresses: Final = attrgetter("bound_addresses", "virtual_ip_address", "write_port", "read_port", "api_port")
 
@@ -34,8 +34,11 @@ class Replacement:
         api_sockets: Sequence[socket.socket],
         close_status_port: Callable[[], Awaitable[None]],
         read_settings: Callable[[], ProxySettings],
+        answer_peer: Callable[[PeerRequest], Awaitable[PeerReply]],
     ) -> None:
-        self._api_addresses: list[tuple[str, int]] = [sock.getsockname()[:2] for sock in api_sockets]
+        self._api_sockets = api_sockets
+        self._answer_peer = answer_peer
+        self._taken_over = asyncio.Event()
         self._close_status_port = close_status_port
         self._read_settings = read_settings
         self._restarting = asyncio.Event()
@@ -45,7 +48,7 @@ class Replacement:
     async def run(self, settings: ProxySettings, begin_drain: Callable[[], None]) -> None:
         """Call ``begin_drain``; in a restart, only once the next process listens. The client ports must be stored.
 
-        Unless there is a restart, this runs until it is cancelled.
+        Cancel this when the drain has ended.
         """
         if overlap.can_detach():
             with suppress(TimeoutError):
@@ -54,14 +57,31 @@ class Replacement:
         if not keeps_serving:
             begin_drain()
         await self._restarting.wait()
-        await self._close_status_port()
-        systemd.set_watchdog(0)
-        overlap.detach(NEXT_PROXY_START_S + settings.proxy.shutdown_timeout_s + DETACHED_PROXY_EXIT_S)
-        if keeps_serving:
-            wait = Wait.fixed(NEXT_PROXY_START_S, poll_s=NEXT_PROXY_POLL_S)
-            while not (await self._is_next_listening() or wait.has_expired()):
-                await wait.pause()
-            begin_drain()
+        try:
+            server = await serve_successors(overlap.choose_socket_path(), self._answer)
+        except OSError as error:
+            log.warning("proxy.overlap_failed", reason=str(error), fix="check the unit's RuntimeDirectory")
+            if keeps_serving:
+                begin_drain()
+            return
+        with closing(server):
+            if keeps_serving:  # a load balancer whose checks are refused would close the open connections
+                systemd.store_sockets(self._api_sockets)
+            else:
+                await self._close_status_port()
+            systemd.set_watchdog(0)
+            overlap.detach(NEXT_PROXY_START_S + settings.proxy.shutdown_timeout_s + DETACHED_PROXY_EXIT_S)
+            if keeps_serving:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._taken_over.wait(), NEXT_PROXY_START_S)
+                begin_drain()
+                await self._close_status_port()
+            await asyncio.Event().wait()
+
+    async def _answer(self, request: PeerRequest) -> PeerReply:
+        if request == TAKEOVER_REQUEST:
+            self._taken_over.set()
+        return await self._answer_peer(request)
 
     def _can_share_ports(self, settings: ProxySettings) -> bool:
         """Return False if the next process may bind other addresses, with which the present ones could conflict."""
@@ -69,12 +89,4 @@ class Replacement:
             next_settings = self._read_settings()
         except ConfigurationError:
             return False
-        return bool(self._api_addresses and _get_addresses(next_settings.proxy) == _get_addresses(settings.proxy))
-
-    async def _is_next_listening(self) -> bool:
-        try:
-            _, writer = await asyncio.wait_for(asyncio.open_connection(*self._api_addresses[0]), NEXT_PROXY_START_S)
-        except OSError:
-            return False
-        writer.close()
-        return True
+        return bool(_get_addresses(next_settings.proxy) == _get_addresses(settings.proxy))

@@ -3,6 +3,7 @@
 systemd starts the next main process only after the previous one has exited. The main process is therefore a parent
 that only forwards signals, and that exits early in a restart. The unit needs ``KillMode=process``, ``NotifyAccess=all``
 and ``RestartKillSignal=SIGURG`` (systemd.kill(5)), and declares this by setting `ENABLING_VARIABLE`.
+The processes reach each other through its ``RuntimeDirectory``, which must be private and preserved.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, NoReturn
 
 ENABLING_VARIABLE: Final = "RESTART_OVERLAP"
@@ -29,6 +32,8 @@ _PR_SET_PDEATHSIG: Final = 1
 """See prctl(2)."""
 
 _parent_pid = 0
+predecessor_sockets: set[Path] = set()
+"""The Unix sockets of the processes that had detached before this one started."""
 
 
 def continue_in_child() -> None:
@@ -46,10 +51,28 @@ def continue_in_child() -> None:
     if os.environ.get("LISTEN_PID") == str(_parent_pid):
         os.environ["LISTEN_PID"] = str(os.getpid())
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    if directory := _get_runtime_directory():
+        predecessor_sockets.update(Path(directory).glob("replaced-*"))
+
+
+def _get_runtime_directory() -> str:
+    return os.environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
+
+
+def choose_socket_path() -> Path:
+    """Return a new path that later processes will have in `predecessor_sockets`. This requires `can_detach`."""
+    return Path(_get_runtime_directory(), f"replaced-{os.urandom(8).hex()}")
+
+
+def forget_predecessor(path: Path) -> None:
+    """Remove the socket of a process that has exited."""
+    predecessor_sockets.discard(path)
+    with suppress(OSError):
+        path.unlink()
 
 
 def can_detach() -> bool:
-    return _parent_pid != 0 and _parent_pid == os.getppid()
+    return _parent_pid != 0 and _parent_pid == os.getppid() and bool(_get_runtime_directory())
 
 
 def detach(lifetime_s: float) -> None:

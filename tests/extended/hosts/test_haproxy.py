@@ -14,7 +14,7 @@ from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.postgres.session import ClosableConnection
 from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.hosts.cluster import HostCluster
-from holdfast_lab.drill.hosts.host import Host
+from holdfast_lab.drill.hosts.host import Host, ServiceManager
 from holdfast_lab.drill.hosts.probes import fetch, probe_connection
 from tests.support.project_files import ROOT
 
@@ -23,6 +23,11 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed"),
 ]
+# The start takes longer than four checks.
+RESTART_SLOWLY = """cd /run/systemd/system; mkdir -p holdfast-proxy.service.d
+echo '[Service]
+ExecStartPre=sleep 6' > holdfast-proxy.service.d/a.conf
+systemctl daemon-reload; systemctl restart holdfast-proxy"""
 
 
 @pytest.fixture
@@ -66,6 +71,12 @@ async def test_restart_aborts_no_transaction_and_power_loss_releases_clients(clu
         assert await fetch(dsn, "SELECT host(inet_client_addr())") != [(host.address,)]
     await stop
     await asyncio.to_thread(host.run, "systemctl start holdfast-proxy")
+
+    async with await ClosableConnection.connect(dsn) as connection:
+        host = await find_proxy(cluster, connection)
+        if cluster.bed.manager is ServiceManager.SYSTEMD:
+            await asyncio.to_thread(host.run, RESTART_SLOWLY)
+        await connection.execute("SELECT")
 
     async with await ClosableConnection.connect(dsn, autocommit=True) as connection:
         (await find_proxy(cluster, connection)).power_off()

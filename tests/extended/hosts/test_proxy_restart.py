@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import psycopg
 import pytest
 
 from holdfast.postgres.session import ClosableConnection
@@ -16,6 +17,28 @@ DELAY_START = """cd /run/systemd/system; mkdir -p holdfast-proxy.service.d
 echo '[Service]
 ExecStartPre=sh -c "while [ -e /run/slow-start ]; do sleep 0.1; done"' > holdfast-proxy.service.d/a.conf
 systemctl daemon-reload"""
+
+
+async def check_cancel(cluster: HostCluster, job: ClosableConnection) -> None:
+    async def is_sleeping() -> bool:
+        return bool(await cluster.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+
+    statement = asyncio.create_task(job.execute("SAVEPOINT a; SELECT pg_sleep(60)"))
+    assert await wait_until(is_sleeping, 60, 0.1)
+    await job.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await statement
+    await job.execute("ROLLBACK TO a")
+
+
+async def check_switchover_waits(cluster: HostCluster, job: ClosableConnection) -> None:
+    switchover = asyncio.create_task(cluster.holdfast("switchover"))
+    await job.execute("SELECT pg_sleep(10)")
+    await job.execute("COMMIT")
+    result = await switchover
+    print(result.stdout, result.stderr)
+    assert result.returncode == 0
+    assert await cluster.wait_until_healthy(120)
 
 
 async def check_restart(cluster: HostCluster) -> None:
@@ -36,8 +59,9 @@ async def check_restart(cluster: HostCluster) -> None:
         await asyncio.to_thread(host.run, "rm /run/slow-start; systemctl start holdfast-proxy")
         async with await ClosableConnection.connect(dsn, autocommit=True, connect_timeout=60) as client:
             await client.execute("INSERT INTO jobs VALUES (2)")
+        await check_cancel(cluster, job)
         assert former.is_alive()
-        await job.execute("COMMIT")
+        await check_switchover_waits(cluster, job)
     assert await wait_until(lambda: asyncio.to_thread(lambda: not former.is_alive()), 60, 0.2)
 
 
@@ -51,7 +75,6 @@ async def test_new_clients_are_served_while_the_old_process_finishes(cluster: Ho
     await check_restart(cluster)  # of a single process
     await check_restart(cluster)  # of two workers
     assert await cluster.sql("SELECT sum(id) FROM jobs") == [(6,)]
-    assert await cluster.wait_until_healthy(120)
 
     proxy = cluster.proxy("n2")
     assert proxy is not None

@@ -189,8 +189,6 @@ RESTART_SIGNAL_DELAY_S = 1.0
 """Time after SIGTERM for which a proxy under systemd keeps serving, because the signal for a restart may follow."""
 NEXT_PROXY_START_S = 30.0
 """Time for which a restarted proxy keeps serving while the next process starts."""
-NEXT_PROXY_POLL_S = 0.01
-"""Short, because the old process closes the clients that it accepts meanwhile."""
 DETACHED_PROXY_EXIT_S = 60.0
 """Time after ``proxy.shutdown_timeout_s`` at which the kernel ends a proxy process that a restart has replaced."""
 FINAL_ERROR_DELAY_S = 1.0

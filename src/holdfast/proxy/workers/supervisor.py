@@ -26,6 +26,7 @@ from holdfast.proxy.net.channel import CallHandler, Channel
 from holdfast.proxy.peers import PEER_HANDLER, PeerTokens, create_peer_route
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import API_PORT_SETTING, bind_ports
+from holdfast.proxy.predecessors import TAKEOVER_REQUEST, ask_predecessors, merge_replies
 from holdfast.proxy.replacement import Replacement
 from holdfast.proxy.status import create_status_server
 from holdfast.proxy.workers.service_console import ServiceConsole
@@ -85,7 +86,7 @@ class _WorkerSupervisor:
         loop.add_signal_handler(signal.SIGINT, partial(self._stop, is_immediate=True))
         for slot in self._slots:
             self._resources.gauges.write(WorkerGauge.HEARTBEAT_MS, slot.number, round(time.monotonic() * 1000))
-        replacement = Replacement(api_sockets, server.stop, self._resources.read_settings)
+        replacement = Replacement(api_sockets, server.stop, self._resources.read_settings, self._ask_all_workers)
         terminating: asyncio.Task[None] | None = None
         try:
             async with asyncio.TaskGroup() as group:
@@ -96,6 +97,7 @@ class _WorkerSupervisor:
                     daemon.handle_sighup(self._reload)
                     await server.start(api_sockets, status_tls)
                     terminating = asyncio.create_task(self._stop_on_sigterm(replacement))
+                    await ask_predecessors(TAKEOVER_REQUEST)
                     systemd.notify_ready()
         finally:
             await cancel_and_wait(terminating)
@@ -225,6 +227,9 @@ class _WorkerSupervisor:
     async def _answer_peer(self, worker: int, request: PeerRequest) -> PeerReply:
         replies: list[PeerReply] = await self._relay(None, worker, PEER_HANDLER, [request])
         return replies[0] if replies else PeerReply()
+
+    async def _ask_all_workers(self, request: PeerRequest) -> PeerReply:
+        return merge_replies(await self._relay(None, None, PEER_HANDLER, [request]))
 
     async def _relay(
         self, caller: WorkerSlot | None, only: int | None, method: str, arguments: Sequence[object]
