@@ -112,6 +112,7 @@ _SOURCE_PATTERN: Final = (
     'set_config|setseed|advisory_(un)?lock|pg_settings|pg_temp|pg_notify|spi_|_to_xml|ts_stat|ts_rewrite|min_messages|u&"'
     "|[[:<:]](execute|(un)?listen|notify|prepare|deallocate|discard|reset|temp|temporary|hold)[[:>:]]"
     "|(^|;|[*]/|--.*|[[:<:]](begin|then|else|loop))[[:space:]]*[[:<:]]set[[:>:]]"
+    "|currval|lastval"
     "|current_setting"  # only a function that reads a custom parameter may reveal its name
 )
 # This must be true whenever the proxy's `stateful_objects` would find an effect. It has the snapshot of the checksum.
@@ -121,7 +122,7 @@ WITH calls AS (
     set_config, setseed, ts_stat, ts_rewrite, pg_advisory_lock, pg_advisory_lock_shared, pg_try_advisory_lock,
     pg_try_advisory_lock_shared, pg_advisory_unlock, pg_advisory_unlock_shared, pg_advisory_unlock_all, query_to_xml,
     table_to_xml, schema_to_xml, database_to_xml, query_to_xml_and_xmlschema, table_to_xml_and_xmlschema,
-    schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema, pg_notify}}')
+    schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema, pg_notify, currval, lastval}}')
 ), expressions (tree) AS (
   SELECT concat(prosqlbody, proargdefaults) FROM pg_proc WHERE oid >= 16384
   UNION ALL SELECT concat(ev_action, ev_qual) FROM pg_rewrite WHERE oid >= 16384

@@ -236,6 +236,8 @@ async def test_agent_finds_all_stateful_definitions(server: Server, agent: Agent
         *(define(body) for body, _, _ in PINS),
         define("set local client_min_messages = error"),
         define("perform pg_notify('a', 'b')"),
+        define("perform lastval()"),
+        "create view latest as select lastval()",
         "create view tuning as select name, setting from pg_settings",
         "create aggregate enter(text, bool) (sfunc = set_config, stype = text)",
         "create operator ### (rightarg = float8, function = setseed)",

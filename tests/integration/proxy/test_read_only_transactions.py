@@ -252,15 +252,29 @@ async def test_session_survives_cancellation_conflict_and_loss_of_the_standby(pa
         assert await fetch(connection, "show work_mem") == "4MB"
 
 
-async def test_transaction_outlives_the_primary_until_its_standby_is_promoted(pair: Pair) -> None:
-    async with await pair.cluster.connect(options=f"{AUTO} {SURVIVABLE}") as connection:
-        await begin_on_standby(pair, connection)
-        await pair.lose_primary()
-        assert await fetch(connection, IS_STANDBY) is True
-        await pair.promote()
-        assert await get_sqlstate(connection, "select 1") == "57P01"
-        await connection.execute("rollback")
-        await connection.execute("update ledger set balance = 1")
+@both_pool_modes
+async def test_transaction_outlives_the_promotion_of_its_standby_and_cannot_write(pair: Pair, pooling: str) -> None:
+    write = "update ledger set balance = 2"
+    attempts = {
+        write: "25006",
+        f"set transaction read write; {write}": "25006",
+        f"select 1; commit; {write}": "0A000",
+    }
+    report, *writers = [await pair.cluster.connect(options=AUTO) for _ in range(1 + len(attempts))]
+    for connection in (report, *writers):
+        await begin_on_standby(pair, connection, "begin isolation level repeatable read, read only")
+        await connection.execute("select 1")
+    await pair.lose_primary()
+    assert await fetch(report, IS_STANDBY) is True
+    await pair.promote()
+    pair.n2.query("update ledger set balance = 5", "app")
+    assert await fetch(report, "select balance from ledger") == 0
+    await report.execute("commit")
+    for connection, (sql, sqlstate) in zip(writers, attempts.items(), strict=True):
+        assert await get_sqlstate(connection, sql) == sqlstate
+        await connection.close()
+    assert await fetch(report, "update ledger set balance = balance + 1 returning balance") == 6
+    await report.close()
 
 
 @both_pool_modes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
 import psycopg
@@ -11,6 +12,7 @@ import pytest
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.hold import HoldRequest
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.session import sequence_values
 from tests.support.proxy.cluster import KEYS, Pair, fetch, until
 from tests.support.proxy.differential import (
     SYNC,
@@ -146,6 +148,64 @@ async def test_session_ends_only_when_it_asks_for_an_unavailable_value(trio: Thr
 
 
 @with_session_pooling
+@pytest.mark.parametrize("limit", [0, 50], ids=["beyond the limit", "within it"])
+async def test_saved_value_is_never_outdated(
+    trio: ThreeNodeCluster, monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
+    monkeypatch.setattr(sequence_values, "_SEQUENCES_MAX", limit)
+    monkeypatch.setattr(sequence_values, "_SEQUENCES_MAX_IF_READ", limit)
+    changes = {
+        "select 1": ["1"],
+        f"begin; {INSERT}; rollback": ["2"],
+        f"{INSERT} returning 1 / (id - 2)": ["2"],
+        "do $$ begin perform nextval('tickets'); end $$": ["500"],
+        "select setval('orders_id_seq', 70, false)": ["1"],
+        "select setval('orders_id_seq', 70)": [],  # a direct connection returns 70
+        "do $$ begin discard sequences; end $$": [],
+    }
+    for change, expected in changes.items():
+        trio.run(SEQUENCES)
+        client = await trio.connect()
+        await client.send(INSERT)
+        await trio.replace_connections()
+        await client.send(change)
+        response = await client.send("select lastval()")
+        if expected:
+            assert values(response) == expected, change
+        else:
+            assert sqlstates(response) == ["55000"], change
+            assert response[-1] == ("closed", None)
+
+
+@with_session_pooling
+async def test_exception_handler_cannot_hide_a_lost_value(trio: ThreeNodeCluster) -> None:
+    handled = "begin perform last_id(); exception when others then null; end"
+    trio.run(f"""{SEQUENCES};
+        create function last_id() returns int8 language sql as 'select lastval()';
+        create function audit() returns trigger language plpgsql as $$ begin {handled}; return new; end $$;
+        create table lines (id int);
+        create trigger audit before insert on lines for each row execute function audit()""")
+    write = "insert into lines values (1)"
+    try:
+        for statement in (write, parse("", write) + execute("") + SYNC, "execute add", f"do $$ {handled} $$"):
+            client = await trio.connect()
+            await client.send(f"prepare add as {write}", INSERT)
+            await until(lambda: all(session.prepare_move() for session in trio.proxy._sessions.values()))
+            assert not sqlstates(await client.send(statement, "truncate lines"))  # it has not moved yet
+            await trio.replace_connections()
+            assert values(await client.send("select count(*) from lines")) == ["0"]
+            response = await client.send(statement)
+            assert sqlstates(response) == ["55000"], statement
+            assert response[-1] == ("closed", None)
+        unaffected = await trio.connect()
+        await unaffected.send("select 1")
+        await trio.replace_connections()
+        assert values(await unaffected.send(write, "select count(*) from lines")) == ["1"]
+    finally:
+        trio.run("drop table lines; drop function audit, last_id")
+
+
+@with_session_pooling
 async def test_held_session_has_time_to_ask(trio: ThreeNodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ProxyTimeouts, "sequence_grace_ms", 60_000)
     trio.run(SEQUENCES)
@@ -196,10 +256,14 @@ async def test_last_insert_id_survives_a_switchover(pair: Pair) -> None:
 async def test_report_continues_through_promotion_and_cannot_write(pair: Pair, pooling: str) -> None:
     pair.proxy.apply_settings(pair.cluster.settings(pool_mode=pooling))
     write = b"update ledger set balance = 1"
-    prefixes = (b"", b"commit;", b"set transaction read write;", b"set transaction_read_only = off;")
+    unlock = b"select set_config('default_transaction' || '_read_only', 'off', false);"
+    hidden = (unlock + b"commit;", rb'set U&"transaction\005fread_only" = off;')
+    prefixes = (b"", b"commit;", b"set transaction read write;", b"set transaction_read_only = off;", *hidden)
     report, pinned, *writers = [await pair.cluster.connect(read=True) for _ in range(2 + len(prefixes))]
-    await pinned.execute("declare c cursor with hold for select 7")
-    for connection in (report, *writers):
+    pipelined, caller = [await pair.cluster.connect(read=True) for _ in range(2)]
+    for connection in (pinned, caller):
+        await connection.execute("declare c cursor with hold for select 7")
+    for connection in (report, pipelined, *writers):
         await connection.execute("begin isolation level repeatable read")
     pid = await fetch(report, "select pg_backend_pid() where pg_is_in_recovery()")
     await switch_over(pair)
@@ -212,3 +276,14 @@ async def test_report_continues_through_promotion_and_cannot_write(pair: Pair, p
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
             await connection.execute(prefix + write)
         await connection.close()
+    body = b"begin %b commit; %b; end" % (unlock.replace(b"select", b"perform"), write)
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        await caller.execute(b"do $$ %b $$" % body)
+    with suppress(psycopg.Error):
+        async with pipelined.pipeline():
+            for sql in (unlock, b"commit", write):
+                await pipelined.execute(sql)
+    await caller.close()
+    await pipelined.close()
+    async with await pair.cluster.connect() as connection:
+        assert await fetch(connection, "select balance from ledger") == 5

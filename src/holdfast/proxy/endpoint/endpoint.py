@@ -216,12 +216,16 @@ class Endpoint:
         key = make_pool_key(login.user, login.database, login.parameters.items())
         return PoolHandle(self.pools.get(key, traffic_class), login.parameters.get("application_name", ""))
 
-    def get_drop_reason(self, server: ServerConnection) -> str | None:
-        """Return the reason why the cluster state or the policy requires closing the connection, or None."""
+    def get_drop_reason(self, server: ServerConnection, *, is_read_only: bool = False) -> str | None:
+        """Return the reason why the cluster state or the policy requires closing the connection, or None.
+
+        ``is_read_only`` tells that it serves only one transaction, which was declared READ ONLY.
+        """
         target = server.target
         if target.is_primary:
             return self.routing.find_change_of_primary(target)
-        is_read_only = self.kind is EndpointKind.READ and server.parameters.get("default_transaction_read_only") == "on"
+        if self.kind is EndpointKind.READ:
+            is_read_only = server.parameters.get("default_transaction_read_only") == "on"
         if not is_read_only and self.is_promoted(server):
             return f"{target.node} is being promoted"
         if not self.routing.policy.is_readable(target.node):

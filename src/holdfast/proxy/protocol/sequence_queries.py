@@ -24,21 +24,27 @@ _SETUP: Final = (
 )
 # A value of the backend itself is newer than a saved one. lastval() also fails if its sequence has been dropped, so
 # its saved value applies only while the set of sequences is the same and there have been no temporary ones.
+# setval() changes it without defining it, so every sequence that it may stem from must be unused on this backend.
 _MERGE_SQL: Final = """DO /* holdfast */ $holdfast$
 DECLARE path pg_catalog.text := pg_catalog.current_setting('search_path');
 BEGIN
   SET LOCAL search_path = pg_catalog, pg_temp;
-  DECLARE saved jsonb := '%(saved)s'; merged jsonb; item text; number int8;
+  DECLARE saved jsonb := '%(saved)s'; merged jsonb; item text; number int8; items text[] := '{%(items)s}';
   BEGIN
     SELECT jsonb_build_object('checksum', sum(seqrelid::int8)) INTO merged
       FROM pg_sequence JOIN pg_class ON oid = seqrelid WHERE relpersistence <> 't';
     IF saved -> 'checksum' <> merged -> 'checksum' OR pg_my_temp_schema() <> 0 THEN saved := saved - 'last'; END IF;
-    FOREACH item IN ARRAY '{%(items)s}'::text[] LOOP
+    IF saved ?& '{last,partial}' THEN items := ARRAY(SELECT seqrelid::text FROM pg_sequence); END IF;
+    FOREACH item IN ARRAY items || 'last'::text LOOP
       BEGIN
         IF item = 'last' THEN number := lastval(); ELSE number := currval(item::oid); END IF;
+        IF coalesce(saved -> item = saved -> 'last', true) THEN saved := saved - 'last'; END IF;
       EXCEPTION
         WHEN object_not_in_prerequisite_state THEN number := (saved ->> item)::int8;
-        WHEN OTHERS THEN number := NULL; merged := merged || '{"failed": 1}';
+        WHEN OTHERS THEN
+          number := NULL;
+          merged := merged || '{"failed": 1}';
+          IF saved -> item = saved -> 'last' THEN saved := saved - 'last'; END IF;
       END;
       IF number IS NOT NULL THEN merged := merged || jsonb_build_object(item, number); END IF;
     END LOOP;
@@ -66,7 +72,10 @@ class SavedSequences(NamedTuple):
     """The sequence values of a session's earlier backends."""
 
     values: Mapping[str, int] = {}
-    """By the sequence's OID, with the keys ``last`` and ``checksum`` for ``lastval()``."""
+    """By the sequence's OID, with the keys ``last`` and ``checksum`` for ``lastval()``.
+
+    The key ``partial`` exists if the sequence of ``lastval()`` may not be among them.
+    """
     names: frozenset[bytes] | None = frozenset()
     """The names of all sequences for which the session has had a value; None if they are not known."""
 
@@ -77,7 +86,7 @@ UNKNOWN_SEQUENCES: Final = SavedSequences(names=None)
 
 def build_merge(values: Mapping[str, int], oids: Iterable[str], tag: int) -> str:
     """Return SQL that stores the session's values for `rewrite_select`. The ``tag`` rules out an earlier result."""
-    return _MERGE_SQL % {"saved": json.dumps(values), "items": ",".join(("last", *oids)), "tag": tag}
+    return _MERGE_SQL % {"saved": json.dumps(values), "items": ",".join(oids), "tag": tag}
 
 
 def rewrite_select(sql: bytes, tag: int) -> bytes | None:
@@ -102,7 +111,10 @@ def fetch_sequences(
     if not rows:
         return NO_SEQUENCES
     names = {oid.decode(): name for oid, name in rows[:limit]}
-    merge = build_statement(build_merge(earlier.values, names, 0), is_own=False)
+    known = dict(earlier.values)
+    if "partial" in known:  # validating it would read all sequences while clients are held
+        del known["last"]
+    merge = build_statement(build_merge(known, names, 0), is_own=False)
     result = yield from fetch_rows(build_transaction(_SETUP, merge, build_statement("SHOW holdfast.sequence_values")))
     if isinstance(result, m.ErrorReport):
         return UNKNOWN_SEQUENCES
@@ -110,6 +122,9 @@ def fetch_sequences(
     has_failed = values.pop("failed", 0)
     if "last" not in values:
         del values["checksum"]
+    elif len(rows) > limit or list(values.values()).count(values["last"]) == 1:
+        values["partial"] = 1
+    has_failed |= "last" in earlier.values and "last" not in values
     if has_failed or len(rows) > limit or earlier.names is None:
         return SavedSequences(values, None)
     return SavedSequences(values, earlier.names | {name for oid, name in names.items() if oid in values})

@@ -104,6 +104,10 @@ _LITERAL_BYTES_MAX: Final = 16 * 1024
 """The length of the start of a statement in which string constants, such as a DO block, are searched for names."""
 _NAME_BYTES_MAX: Final = 63
 _SEQUENCE_READS: Final = (b"currval(", b"lastval(")
+_HANDLER: Final = re.compile(  # PL/pgSQL's conditions that cover SQLSTATE 55000, and the other procedural languages
+    rb"""\b(?:when|or)\s++"?others\b|object_not_in_prerequisite_state|\bsqlstate\W++55000"""
+    rb"|\b(?:try|eval|catch)\s*+[:{]"
+)
 _WORDS_MAX: Final = 20_000
 
 
@@ -279,7 +283,10 @@ class Hazards:
         primary_only: Hazards | None = None,
         untracked: Hazards | None = None,
         sequence_readers: Hazards | None = None,
+        sequence_error_handlers: Hazards | None = None,
     ) -> None:
+        self.sequence_error_handlers = sequence_error_handlers
+        """Those of `sequence_readers` that may catch the error for an undefined value; None if there are none."""
         self.sequence_readers = sequence_readers
         """The objects that call ``currval()`` or ``lastval()``; None if there are none."""
         self.risks = risks
@@ -306,6 +313,23 @@ class Hazards:
 
     def names_sequence_reader(self, sql: bytes) -> bool:
         return self.sequence_readers is not None and self.sequence_readers.is_named_in(sql)
+
+    def may_catch_sequence_error(self, sql: bytes) -> bool:
+        """Return whether a text may call ``currval()`` or ``lastval()`` inside an exception handler's block."""
+        handlers = self.sequence_error_handlers
+        lowered = sql.lower()
+        if handlers is None and not (b"currval" in lowered or b"lastval" in lowered or self.names_sequence_reader(sql)):
+            return False
+        for statement in analyze(sql).possible_statements:
+            code = statement.code
+            if statement.head[:1] == (b"do",):
+                code = statement.sql.lower()
+                is_reader = not _find_keys(code).isdisjoint(_SEQUENCE_READS) or self.names_sequence_reader(code)
+                if is_reader and _HANDLER.search(code):
+                    return True
+            if handlers is not None and handlers.is_named_in(code):
+                return True
+        return False
 
     def may_grow_with(self, ddl: bytes) -> bool:
         """Return whether DDL may add an object, because it names a known one or contains code with such an effect."""
@@ -338,7 +362,7 @@ class _Effect(Enum):
 class Definition:
     """The analysis of a row with an object's key, and either the key of an object that it uses or its source text."""
 
-    __slots__ = ("dependencies", "key", "name", "ratings", "settings", "used_name")
+    __slots__ = ("dependencies", "has_handler", "key", "name", "ratings", "settings", "used_name")
 
     def __init__(self, name: bytes, key: bytes, used: bytes, source: bytes) -> None:
         self.name = name
@@ -347,6 +371,7 @@ class Definition:
         self.dependencies = (_normalize_key(used),) if used else tuple[bytes, ...]()
         self.ratings: dict[_Effect, StateChangeRisk] = {}
         self.settings: tuple[bytes, ...] = ()
+        self.has_handler = False
         if source:
             self._analyze(_strip_comments(source))
 
@@ -363,6 +388,7 @@ class Definition:
             ratings[_Effect.STATE] = max(ratings[_Effect.STATE], StateChangeRisk.POSSIBLE)
         if not keys.isdisjoint(_SEQUENCE_READS):
             ratings[_Effect.READS_SEQUENCES] = StateChangeRisk.POSSIBLE
+        self.has_handler = _HANDLER.search(body) is not None
         self.dependencies = tuple(keys)
         self.settings = tuple(settings)
         self.ratings = {effect: risk for effect, risk in ratings.items() if risk}
@@ -442,13 +468,16 @@ class HazardsBuilder:
 
     def build(self) -> Hazards:
         """Propagate each risk to the objects that use its source."""
+        readers = self._propagate(_Effect.READS_SEQUENCES)
+        handlers = [(key, risk) for key, risk in readers.items() if any(each.has_handler for each in self._by_key[key])]
         return Hazards(
             self._propagate(_Effect.STATE),
             (setting for source in self._sources for setting in source.settings),
             warning_suppressors=self._build_subset(_Effect.HIDES_WARNINGS),
             primary_only=self._build_subset(_Effect.PRIMARY_ONLY),
             untracked=self._build_subset(_Effect.UNTRACKED),
-            sequence_readers=self._build_subset(_Effect.READS_SEQUENCES),
+            sequence_readers=Hazards(readers) if readers else None,
+            sequence_error_handlers=Hazards(self._add_dependents(handlers)) if handlers else None,
         )
 
     def _build_subset(self, effect: _Effect) -> Hazards | None:
@@ -457,6 +486,9 @@ class HazardsBuilder:
 
     def _propagate(self, effect: _Effect) -> dict[bytes, StateChangeRisk]:
         pending = [(source.key, source.ratings[effect]) for source in self._sources if effect in source.ratings]
+        return self._add_dependents(pending)
+
+    def _add_dependents(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
         risks: dict[bytes, StateChangeRisk] = {}
         while pending:
             key, risk = pending.pop()

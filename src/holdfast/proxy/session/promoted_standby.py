@@ -1,33 +1,89 @@
-"""Protection of the read-only port's connections to a standby that has been promoted.
+"""Protection of the connections to a standby that has been promoted, which stay open for the work in progress.
 
-They stay open for the work in progress, and are read-only by ``default_transaction_read_only``. The proxy does not
-treat them as connections to a primary, whose commits it verifies, so a statement must not override that setting.
+The proxy does not verify their commits, so they must not write. PostgreSQL keeps a transaction read-only from its first
+snapshot, which precedes any routine. A routine can turn ``default_transaction_read_only`` off, however, and the server
+reports that only with ReadyForQuery. No further transaction may therefore begin before that message has arrived.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 from holdfast.core.pgwire import messages as m
-from holdfast.core.sql.script import analyze
+from holdfast.core.sql.lexer import Statement, TransactionControl
+from holdfast.core.sql.script import analyze, classify_controls
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol.request import Request
+from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
+from holdfast.proxy.session.decisions import Decision, Reject, Stall
+from holdfast.proxy.session.view import SessionView
 
-WRITE_ATTEMPT_ERROR: Final = m.error(
-    "25006", "cannot leave read-only mode on a standby that has been promoted", hint="Use the read-write port."
+_WRITE_ATTEMPT_ERROR: Final = m.error(
+    "25006",
+    "cannot run a statement that may leave read-only mode on a standby that has been promoted",
+    hint="Connect again. To write, use the read-write port.",
 )
+_ENDS: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
+_MODE_COMMANDS: Final = frozenset(("begin", "start", "set", "reset"))
+_SINGLE_TRANSACTION_COMMANDS: Final = frozenset(
+    (
+        *("", "select", "with", "values", "table", "copy", "explain", "show", "declare", "fetch", "move", "close"),
+        *("prepare", "execute", "deallocate", "discard", "commit", "end", "rollback", "abort"),
+    )
+)
+"""Commands that begin no further transaction, unlike CALL outside a block. The empty one stands for a parenthesis."""
 
 
-def may_leave_read_only(texts: Iterable[bytes | None]) -> bool:
-    """Return whether any of the texts may select READ WRITE, or assign one of the parameters for it."""
-    for sql in filter(None, texts):
-        lowered = sql.lower()
-        if b"write" not in lowered and b"transaction_read_only" not in lowered:
-            continue
-        for statement in analyze(sql).possible_statements:
-            command = statement.word(0)
-            text = statement.sql.lower()
-            if command in ("begin", "start", "set", "do") and b"write" in text:
-                return True
-            if command != "show" and b"transaction_read_only" in text:
-                return True
-    return False
+def find_drop_reason(session: SessionView, server: ServerConnection) -> str | None:
+    """Return `Endpoint.get_drop_reason`, with regard to the session's work in progress."""
+    endpoint = session.endpoint
+    if endpoint.is_promoted(server) and not _stays_read_only(session.response_queue, None):
+        return f"{server.target.node} is being promoted"
+    return endpoint.get_drop_reason(server, is_read_only=session.routed is not None)
+
+
+def check_request(session: SessionView, server: ServerConnection, request: Request) -> Decision:
+    """Let a message pass to a promoted standby only if it is known to run in a read-only transaction."""
+    queue = session.response_queue
+    is_routed = session.routed is not None
+    if session.endpoint.get_drop_reason(server, is_read_only=is_routed) is not None:
+        return Reject(_WRITE_ATTEMPT_ERROR)
+    # The queue does not record the end of a transaction that has begun in the same batch.
+    is_unrecorded = request.kind == m.EXECUTE and queue.status == m.IDLE and not is_routed
+    if is_unrecorded and not _ENDS.isdisjoint(classify_controls(request.sql or b"")):
+        return Reject(_WRITE_ATTEMPT_ERROR)
+    if _stays_read_only(queue, b"select" if request.kind == m.FUNCTION_CALL else request.sql):
+        return None
+    return Reject(_WRITE_ATTEMPT_ERROR) if queue.head is None else Stall()
+
+
+def _stays_read_only(queue: ResponseQueue, next_sql: bytes | None) -> bool:
+    """Return whether the pending statements and ``next_sql`` all run in one transaction, and keep its mode."""
+    is_in_block = queue.status != m.IDLE
+    has_ended = queue.is_status_outdated
+    for response in (*queue.pending(), None):
+        sql = next_sql if response is None else response.sql
+        ends = False
+        if sql:
+            facts = analyze(sql)
+            if has_ended or not facts.is_known or not _ENDS.isdisjoint(facts.controls[:-1]):
+                return False
+            if not all(_keeps_mode(statement, is_in_block=is_in_block) for statement in facts.statements):
+                return False
+            ends = not _ENDS.isdisjoint(facts.controls)
+        if response is not None:
+            has_ended |= ends and (response.is_simple or response.state is ResponseState.EXECUTE)
+            ends_batch = response.is_simple or response.state in (ResponseState.SYNC, ResponseState.CALL)
+            has_ended |= ends_batch and not (is_in_block or response.is_hidden)
+    return True
+
+
+def _keeps_mode(statement: Statement, *, is_in_block: bool) -> bool:
+    command = statement.word(0)
+    if command in _MODE_COMMANDS:
+        text = statement.sql.lower()
+        return not (statement.has_word("write") or b"transaction_read_only" in text or b'u&"' in text)
+    # A read-only transaction permits two-phase commit.
+    if (command, statement.word(1)) in (("commit", "prepared"), ("rollback", "prepared"), ("prepare", "transaction")):
+        return False
+    return is_in_block or command in _SINGLE_TRANSACTION_COMMANDS

@@ -2,7 +2,8 @@
 
 PostgreSQL cannot set them without changing or locking the sequence. They are therefore read before a planned move, and
 inserted into a SELECT that asks for them. A new backend never returns a wrong value, but only an error, and that
-error ends the session. See docs/internals/decisions/2027-01-02-sequence-values.md.
+error ends the session, as does a statement that could catch it.
+See docs/internals/decisions/2027-01-02-sequence-values.md.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.session_effects import mentions_execute
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import build_hidden_command, build_hidden_sync
@@ -49,17 +51,19 @@ _UNDEFINED_ERROR: Final = re.compile(
     rb"E\0...S[^\0]++\0VERROR\0C55000\0M([^\0]++)\0(?:[^\0R][^\0]*+\0)*+R(lastval|currval_oid)\0\0", re.DOTALL
 )
 _FORGETTING_TAG: Final = re.compile(rb"C\0\0\0.(?:(DISCARD) (?:ALL|SEQUENCES)|(?:CREATE|DROP) [A-Z ]++)\0", re.DOTALL)
+_DISCARD: Final = re.compile(rb"\bdiscard\s++(?:all|sequences)\b", re.IGNORECASE)
 _tags = itertools.count(1)
 
 
 class SequenceValues:
     """The saved values of one session. With transaction pooling, and on the read-only port, there are none."""
 
-    __slots__ = ("_backend", "_grace_until_s", "_saved", "_saved_after_ms", "_session")
+    __slots__ = ("_backend", "_grace_until_s", "_has_lost", "_saved", "_saved_after_ms", "_session")
 
     def __init__(self, session: SessionView) -> None:
         self._session = session
         self._saved = NO_SEQUENCES
+        self._has_lost = False  # an earlier backend had values, or may have had
         self._backend: BackendState | None = None
         self._saved_after_ms: float | None = None  # the start of the last statement that `_saved` covers
         self._grace_until_s: float | None = None
@@ -84,11 +88,28 @@ class SequenceValues:
 
     def on_backend_closed(self) -> None:
         if self.has_unsaved:
-            self.mark_unknown()
+            self._saved = UNKNOWN_SEQUENCES
+        self._has_lost = self._saved != NO_SEQUENCES
         self._backend = None
 
-    def mark_unknown(self) -> None:
+    def mark_lost(self) -> None:
         self._saved = UNKNOWN_SEQUENCES
+        self._has_lost = True
+
+    @property
+    def is_guarded(self) -> bool:
+        """True if even a statement without a call in its text must pass through `may_hide_loss`."""
+        return self._has_lost and self._session.catalog.hazards.sequence_readers is not None
+
+    def may_hide_loss(self, request: Request) -> bool:
+        """Return whether the message may run code that asks for a lost value and catches the error."""
+        if not self._has_lost or request.kind not in (m.QUERY, m.BIND, m.FUNCTION_CALL):
+            return False
+        sql = request.sql or b""
+        if request.kind == m.FUNCTION_CALL:
+            sql = b"holdfast_call_%d()" % int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4])
+        executed = self._session.state.find_executed(sql) if self.is_guarded and mentions_execute(sql.lower()) else []
+        return any(map(self._session.catalog.hazards.may_catch_sequence_error, (sql, *executed)))
 
     def save(self) -> InspectionSteps:
         """Read the values from the idle backend."""
@@ -123,12 +144,14 @@ class SequenceValues:
         queue = session.response_queue
         if request.kind == m.FUNCTION_CALL:  # it is not counted as a statement
             self._saved_after_ms = None
+        if self._saved.values and request.kind != m.PARSE and _DISCARD.search(request.sql or b""):
+            self._saved = UNKNOWN_SEQUENCES  # a pipeline does not wait for the tag, and a DO block sends none
         if request.kind not in (m.QUERY, m.BIND) or not has_sequence_call(request.sql or b""):
             return request.message
         session.catalog.record_sequence_read()
         values = self._saved.values
         tag = next(_tags)
-        sql = rewrite_select(request.sql or b"", tag) if values else None
+        sql = rewrite_select(request.sql or b"", tag) if values and self._has_lost else None
         if sql is None or (request.kind == m.QUERY and queue.in_batch):
             return request.message
         injected = build_hidden_command(build_merge(values, filter(str.isdigit, values), tag).encode())
@@ -156,13 +179,14 @@ class SequenceValues:
         """Follow the server's ``output``; return the offset of an error that an earlier backend might not have sent."""
         if self._saved == NO_SEQUENCES:
             return None
-        for error in _UNDEFINED_ERROR.finditer(output) if self._session.replies.error else ():
+        for error in _UNDEFINED_ERROR.finditer(output) if self._has_lost and self._session.replies.error else ():
             names = self._saved.names
             if names is None or error[2] == b"lastval" or any(name in error[1] for name in names):
                 return error.start()
         for tag in _FORGETTING_TAG.finditer(output):
             if tag[1]:
                 self._saved = NO_SEQUENCES
+                self._has_lost = False
             elif self._saved.values:  # the checksum misses a sequence that is created, used and dropped
-                self.mark_unknown()
+                self._saved = UNKNOWN_SEQUENCES
         return None

@@ -86,7 +86,7 @@ from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
 from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, READING_PHASES, IllegalMoveError, Phase
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight, StalledMessage
-from holdfast.proxy.session.promoted_standby import WRITE_ATTEMPT_ERROR, may_leave_read_only
+from holdfast.proxy.session.promoted_standby import check_request, find_drop_reason
 from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.recovery import DeferredLoss, LossRecovery, LossReport, RecoveryResult, Replayed
@@ -189,7 +189,8 @@ class Session(FastPath):
     def is_fast_path_allowed(self) -> bool:
         is_followed = self.read_router is not None and self.read_router.transaction.is_open
         has_requirement = self._placement is not None and self._placement.has_requirement
-        return self.is_unblocked() and not (self.is_held or is_followed or has_requirement)
+        is_guarded = self.sequences.is_guarded
+        return self.is_unblocked() and not (self.is_held or is_followed or has_requirement or is_guarded)
 
     def _is_client_waiting(self) -> bool:
         queue = self.replies.queue
@@ -420,9 +421,7 @@ class Session(FastPath):
         server = self.server
         if server is None:
             return
-        reason = self.endpoint.get_drop_reason(server)
-        if self.endpoint.is_promoted(server) and may_leave_read_only(r.sql for r in self.response_queue.pending()):
-            reason = WRITE_ATTEMPT_ERROR.text
+        reason = find_drop_reason(self, server)
         if reason is not None:
             server.abort(reason)
             return
@@ -827,9 +826,11 @@ class Session(FastPath):
 
     def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Decision:
         """Make sure that the statement meets no other client's sequence values, and has the shape that it had."""
-        is_promoted = self.routed is None and self.endpoint.is_promoted(server)
-        if is_promoted and (self.endpoint.get_drop_reason(server) or may_leave_read_only([request.sql])):
-            return Reject(WRITE_ATTEMPT_ERROR)
+        is_promoted = self._routed_read is None and self.endpoint.is_promoted(server)
+        if is_promoted and (decision := check_request(self, server, request)) is not None:
+            return decision
+        if self.sequences.may_hide_loss(request):
+            return Reject(VALUE_LOST_ERROR)
         discard = choose_discard(self, request)
         if isinstance(discard, Reject):
             return discard
@@ -999,6 +1000,7 @@ class Session(FastPath):
         report = self._adjust_for_retry(report)
         is_survivable = report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self)
         is_survivable |= self.attempt.is_server_error(report)
+        is_survivable = is_survivable and report is not VALUE_LOST_ERROR
         self.attempt.end()
         batch = RejectedBatch(report, queue.status, self.requests.texts, self.requests.portals)
         batch.add(request)

@@ -17,4 +17,4 @@ def copy_session_state(source: Session, target: Session) -> None:
     state.mark_outdated(source.state.outdated)
     state.copy_pins(source.state)
     if target.pool_handle is None:
-        target.sequences.mark_unknown()  # the other cluster has other OIDs
+        target.sequences.mark_lost()  # the other cluster has other OIDs
