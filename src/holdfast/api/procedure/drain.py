@@ -34,6 +34,8 @@ _HINT: Final = (
     "Try again later. The switchover, restart and cutover commands can also wait longer (--wait-timeout, "
     "--drain-timeout), or end the work (--terminate-sessions)"
 )
+_REQUESTS_PER_RENEWAL: Final = 10
+"""Twice the number of requests before the first renewal, because their duration varies."""
 
 
 class DrainError(HoldfastError):
@@ -132,7 +134,7 @@ class Drain:
         ``block_ms`` is the time that the block needs. `HoldRequest` describes the other arguments. Also raises
         `DcsUnavailableError`.
         """
-        lease_ms = block_ms + _TIMEOUTS.renewal_interval_ms
+        lease_ms = block_ms + _TIMEOUTS.renewal_interval_ms + await self._measure_allowance_ms()
         duration_ms = self._timeout_ms + lease_ms
         request = HoldRequest(0, reason, None, None, duration_ms, duration_ms, epoch=epoch)
         async with publish_hold(self._server.dcs, self._server.keys, request, lease_ms) as hold:
@@ -140,6 +142,13 @@ class Drain:
             if not (hold.is_valid or self._accepts_loss):
                 raise HoldError(f"could not hold the clients for {reason}: the hold has expired. Try again")
             yield
+
+    async def _measure_allowance_ms(self) -> int:
+        """Return the time for the requests between two renewals, each of which takes seconds on a saturated host."""
+        clock = asyncio.get_running_loop().time
+        started_s = clock()
+        await self._server.dcs.list(self._server.keys.holds)
+        return min(round(1000 * (clock() - started_s) * _REQUESTS_PER_RENEWAL), _TIMEOUTS.max_allowance_ms)
 
     async def wait_until_idle(self, hold: PublishedHold | None = None) -> None:
         """Wait for the open transactions of a server to which the proxies send no new ones."""

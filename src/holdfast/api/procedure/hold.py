@@ -13,7 +13,7 @@ from holdfast.core.config.timeouts import ProcedureTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
-from holdfast.dcs.interface import Dcs, DcsLease
+from holdfast.dcs.interface import Dcs, DcsLease, LeaseExpiredError
 from holdfast.system.waiting import Wait
 
 _TIMEOUTS = ProcedureTimeouts()
@@ -84,7 +84,13 @@ async def publish_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease_ms: 
     )
     try:
         hold = PublishedHold(dcs, keys, replace(request, lease_id=answer_lease.id), request_lease)
-        await dcs.put(f"{keys.holds}{request_lease.id:x}", hold.request.to_json(), request_lease)
+        try:
+            await dcs.put(f"{keys.holds}{request_lease.id:x}", hold.request.to_json(), request_lease)
+        except LeaseExpiredError as error:
+            raise DcsUnavailableError(
+                f"the request to hold the clients did not reach etcd within {request_lease.ttl_s} s. "
+                "Check the load of the hosts with `holdfast status`, and try again"
+            ) from error
         yield hold
     finally:
         # In a switchover, the clients now wait for other writes to the DCS, so the answers are left to expire.

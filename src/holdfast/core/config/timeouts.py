@@ -784,6 +784,8 @@ class DrainTimeouts:
     """Interval between samples of the sessions while a proxy has not confirmed the hold."""
     renewal_interval_ms: int = 1000
     """Interval between renewals of the hold's lease, whose expiry releases the clients of a killed requester."""
+    max_allowance_ms: int = 15_000
+    """Longest extension of that lease for slow requests. By default, the hold then ends before clients time out."""
     switchover_ms: int = 4000
     """Time for which the hold must outlast the drain, so that the agent can record the switchover."""
 

@@ -102,6 +102,19 @@ async def test_silent_proxy_prevents_planned_work_but_not_a_shutdown() -> None:
     await Workload(0.1, has_proxy_answer=False).drain(UNCONDITIONAL_DRAIN)
 
 
+class SlowDcs(MemoryDcs):
+    async def _simulate_request(self) -> None:
+        await asyncio.sleep(3.5)
+
+
+@in_simulated_time
+async def test_hold_outlasts_slow_requests() -> None:
+    dcs = SlowDcs("main")
+    drain = Drain(DrainedServer("n1", dcs, KEYS, AsyncMock(return_value=[])), DEFAULT_DRAIN, 8)
+    async with drain.hold("a test", 1000):
+        assert (await dcs.list(KEYS.holds)).entries
+
+
 def test_session_is_not_called_direct_without_the_answer_of_every_proxy() -> None:
     backends = [ClientBackend(7, "app", "shop", "", "idle", None, 0)]
     answer = HoldAcknowledgement((), {})
