@@ -62,7 +62,7 @@ class Application:
                 group.create_task(self._supervise(self.accounts[first : first + size]))
 
     async def _supervise(self, accounts: range) -> None:
-        command = (*self._framework.interpreter, self._framework.path)
+        command = (*self._framework.interpreter, str(self._framework.path))
         pipe = subprocess.PIPE
         while not self._context.is_stopping:
             with self._log.open("ab") as log:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from functools import partial
 
 import django
 from django.conf import settings
@@ -85,4 +84,4 @@ def _handle(kind: str, request: int, account_id: int, pause_s: float) -> int:
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(partial(asyncio.to_thread, _handle), Error))
+    asyncio.run(serve(lambda *request: asyncio.to_thread(_handle, *request), Error))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from functools import partial
 
 from sqlalchemy import create_engine, insert
 from sqlalchemy.exc import SQLAlchemyError
@@ -75,4 +74,4 @@ def _handle(kind: str, request: int, account_id: int, pause_s: float) -> int:
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(partial(asyncio.to_thread, _handle), SQLAlchemyError))
+    asyncio.run(serve(lambda *request: asyncio.to_thread(_handle, *request), SQLAlchemyError))
