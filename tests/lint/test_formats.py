@@ -12,10 +12,8 @@ from holdfast.core.model.compatibility import AddedIn
 from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, find_incompatibilities
 
 REVIEWED: dict[str, str] = {
-    "AdoptionRecord.primary.known_addresses": "It is empty in this record, and therefore never written.",
     "Event.link": "It is optional in 0.2.0, and this version ignores it.",
     "LostTransactionReport.salvage.script": "Version 0.2.0 then fails to download its unsafe script, as intended.",
-    "Policy.drain_timeout_s": "It is stored only once it is set, and the changelog says to upgrade first.",
     "HoldRequest.epoch": "A proxy that ignores it holds its clients until the request is deleted or expires.",
     "HoldRequest.surveyed_node": "A survey matches no database, so an older proxy only acknowledges it.",
     "HoldAcknowledgement.backends": "Without it, the proxy's sessions are reported as unknown.",

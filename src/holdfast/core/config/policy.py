@@ -110,7 +110,7 @@ class Policy(validation.DynamicSettings):
     """Start a failover automatically, or only after `holdfast failover approve`."""
     paused: bool = False
     """Maintenance mode: agents do not start, stop, promote or rejoin servers."""
-    drain_timeout_s: Annotated[int, AddedIn("0.2.0")] = Field(8, ge=1, le=MAX_DRAIN_TIMEOUT_S)
+    drain_timeout_s: Annotated[int, AddedIn("0.3.0")] = Field(8, ge=1, le=MAX_DRAIN_TIMEOUT_S)
     """Longest time for which a switchover, a restart or a cutover holds new transactions while the open ones finish."""
     nodes: dict[NodeName, NodeTags] = Field({})
     """Per-node policy, by node name."""
