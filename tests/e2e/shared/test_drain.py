@@ -21,6 +21,7 @@ from holdfast.system.waiting import Wait
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
 from tests.support.e2e.health import postmaster, wait_for_new_leader
+from tests.support.e2e.scenarios import process_of, wait_until_dead
 
 pytestmark = pytest.mark.live
 
@@ -149,6 +150,25 @@ async def test_restart_names_the_work_that_it_ends(cluster: LocalCluster, open_s
     lines: list[str] = []
     await restart_node(cluster, node, lines.append, drain=TERMINATE)
     assert any(line.startswith("terminating") and "application report" in line for line in lines), lines
+
+
+@pytest.mark.extended
+async def test_shutdown_ends_a_long_job_but_not_an_ordinary_transaction(
+    cluster: LocalCluster, open_session: OpenSession
+) -> None:
+    leader = await current_leader(cluster)
+    job, checkout = [await open_session(cluster.write_dsn, name) for name in ("job", "checkout")]
+    await job.execute("BEGIN; SELECT txid_current()")
+    await checkout.execute("BEGIN; CREATE TABLE receipts AS SELECT 1 FROM txid_current()")
+    agent = process_of(cluster, leader)
+    agent.terminate()
+    await wait_for_hold(cluster)
+    await checkout.execute("SELECT pg_sleep(3); COMMIT")
+    await wait_until_dead(agent)
+    assert await (await checkout.execute("TABLE receipts")).fetchall() == [(1,)]
+    started = [event for event in await cluster.events() if event.kind == "switchover.started"][-1]
+    assert (started.source, started.detail["terminated"]) == (leader, 1)
+    await wait_until_healthy(cluster)
 
 
 async def test_interrupted_command_releases_the_clients(cluster: LocalCluster, open_session: OpenSession) -> None:
