@@ -48,7 +48,7 @@ _SEQUENCES_MAX_IF_READ: Final = 1000
 _STATEMENT_NAME: Final = b"holdfast_sequence_values"
 # Unlike the message, the name of the reporting function (sequence.c) is not translated.
 _UNDEFINED_ERROR: Final = re.compile(
-    rb"E\0...S[^\0]++\0VERROR\0C55000\0M([^\0]++)\0(?:[^\0R][^\0]*+\0)*+R(lastval|currval_oid)\0\0", re.DOTALL
+    rb"E\0...S[^\0]++\0VERROR\0C55000\0M([^\0]++)\0(?:[^\0R][^\0]*+\0)*R(lastval|currval_oid)\0\0", re.DOTALL
 )
 _FORGETTING_TAG: Final = re.compile(rb"C\0\0\0.(?:(DISCARD) (?:ALL|SEQUENCES)|(?:CREATE|DROP) [A-Z ]++)\0", re.DOTALL)
 _DISCARD: Final = re.compile(rb"\bdiscard\s++(?:all|sequences)\b", re.IGNORECASE)
