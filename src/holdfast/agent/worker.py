@@ -89,6 +89,8 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.check_publishers,
         ReplicatedDatabases.write_markers,
         ReplicatedDatabases.wait_for_markers,
+        ReplicatedDatabases.list_backends,
+        ReplicatedDatabases.terminate_work,
         ReplicatedDatabases.close_fence,
         ReplicatedDatabases.wait_for_writers,
         ReplicatedDatabases.read_sequences,
