@@ -52,7 +52,8 @@ class Replacement:
         """
         if overlap.can_detach():
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._restarting.wait(), RESTART_SIGNAL_DELAY_S)
+                async with asyncio.timeout(RESTART_SIGNAL_DELAY_S):
+                    await self._restarting.wait()
         keeps_serving = self._restarting.is_set() and self._can_share_ports(settings)
         if not keeps_serving:
             begin_drain()
@@ -73,7 +74,8 @@ class Replacement:
             overlap.detach(NEXT_PROXY_START_S + settings.proxy.shutdown_timeout_s + DETACHED_PROXY_EXIT_S)
             if keeps_serving:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._taken_over.wait(), NEXT_PROXY_START_S)
+                    async with asyncio.timeout(NEXT_PROXY_START_S):
+                        await self._taken_over.wait()
                 begin_drain()
                 await self._close_status_port()
             await asyncio.Event().wait()
