@@ -40,6 +40,7 @@ PUBLIC = {
 }
 RETURNS_DATA = {
     "/wal/segment",
+    "/sessions",
     "/worker",
     "/role",
     "/role/check",

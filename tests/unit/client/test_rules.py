@@ -53,6 +53,7 @@ TABLE = [
     ("0A000", "ERROR", "", Cause.STALE_SESSION, Cause.STALE_SESSION),
     ("0A000", "FATAL", "", Cause.STALE_SESSION, DOUBT),
     ("55000", "ERROR", "", OTHER, OTHER),
+    ("55000", "FATAL", "", OTHER, DOUBT),
     ("22023", "ERROR", "", OTHER, OTHER),
     ("28000", "FATAL", "", OTHER, DOUBT),
     ("23505", "ERROR", "Key (note)=(retry_after_ms=1) already exists.", OTHER, OTHER),

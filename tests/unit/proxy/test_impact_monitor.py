@@ -10,13 +10,14 @@ from pydantic import JsonValue
 
 from holdfast.core.model.traffic_series import TrafficSeries
 from holdfast.proxy.endpoint.impact import ImpactCounters, ImpactMonitor
+from holdfast.proxy.endpoint.replay_tracker import ReplayTracker
 from holdfast.system import pacing
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 
 def test_error_soon_after_a_change_of_primary_is_reported_separately() -> None:
-    endpoint = Mock(held_count=0)
+    endpoint = Mock(held_count=0, replays=ReplayTracker())
     endpoint.admission.limiter.completed = 0
     endpoint.counters.pop_max_wait_ms.return_value = {"default": 300}
     reports: list[dict[str, JsonValue]] = []
@@ -36,7 +37,7 @@ async def test_series_has_normal_steps_after_an_idle_period(monkeypatch: pytest.
     clock.monotonic = clock.time
     clock.time.return_value = 1000.0
     monkeypatch.setattr("holdfast.proxy.endpoint.impact.time", clock)
-    endpoint = Mock(held_count=0)
+    endpoint = Mock(held_count=0, replays=ReplayTracker())
     endpoint.admission.limiter.completed = 0
     endpoint.counters.classes = {}
     endpoint.counters.pop_max_wait_ms.return_value = {}
