@@ -13,9 +13,7 @@ from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
-from holdfast.core.model.drain import (
-    MAX_DRAIN_TIMEOUT_S,
-)
+from holdfast.core.model.drain import MAX_DRAIN_TIMEOUT_S
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.json_record import check_format, describe_invalid_record
