@@ -251,14 +251,23 @@ async def test_reconnect_replaces_connections_when_released(harness: ConsoleHarn
     await harness.console.execute("reconnect app")
     console = await harness.cluster.connect(dbname="pgbouncer")
     waiting = asyncio.create_task(console.execute("wait_close app"))
-    assert [row["remote_pid"] for row in await harness.rows("servers") if row["close_needed"]] == [old]
     assert await fetch(idle, "select pg_backend_pid()") != old
+    assert [row["remote_pid"] for row in await harness.rows("servers") if row["close_needed"]] == [old]
     assert await fetch(busy, "select pg_backend_pid()") == old
     assert not waiting.done()
     await busy.execute("commit")
     await waiting
     assert await fetch(busy, "select pg_backend_pid()") != old
     await console.close()
+
+
+@both_pool_modes
+async def test_statement_directly_after_reconnect_has_a_new_connection(harness: ConsoleHarness) -> None:
+    client = await harness.client()
+    for _ in range(5):
+        old = await fetch(client, "select pg_backend_pid()")
+        await harness.console.execute("reconnect app")
+        assert await fetch(client, "select pg_backend_pid()") != old
 
 
 @pytest.mark.parametrize(("pooling", "is_new"), [("transaction", False), ("transaction", True), ("session", True)])

@@ -1175,6 +1175,9 @@ class Session(FastPath):
             self._process_server_data(bytes(inspection.client_data))
         elif not self.is_closed:
             self._track_response(b"")
+        is_outdated = self.server is not None and self.server.is_outdated
+        if is_outdated and self.pool_handle is None and not self.sequences.has_unsaved:
+            self.release_idle_server()  # after the next statement, the values would have to be saved again
         if not self.client_parser.is_empty:
             self._resume()
         if self._closes_after_save:
