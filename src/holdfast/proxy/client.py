@@ -147,12 +147,19 @@ class _ClientDisconnectedError(Exception):
 class ProxyClient(asyncio.Protocol):
     """A client's connection."""
 
+    __slots__ = (
+        *("__weakref__", "_address", "_buffer", "_can_restart_login", "_cancel_task", "_context", "_credentials"),
+        *("_data_future", "_endpoint", "_is_lost", "_is_paused", "_login_version", "_may_send_ahead"),
+        *("_must_restart_login", "_preamble", "_steps", "_task", "_transport", "_user"),
+        *("connected_at_s", "output", "session", "timer"),
+    )
+
     def __init__(self, context: ProxyContext, endpoint: Endpoint) -> None:
         self._context = context
         self._endpoint = endpoint
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
-        self._login_steps = LoginSteps(context.login_throttle)
+        self._steps: LoginSteps | None = LoginSteps(context.login_throttle)
         self._may_send_ahead = False
         self._data_future: asyncio.Future[None] | None = None
         self._task: asyncio.Task[None] | None = None
@@ -170,6 +177,11 @@ class ProxyClient(asyncio.Protocol):
         self.output: ByteSink = self
         self.timer: RequestTimer | None = None
         """The session's timer, which sees the output of `write`, but not what the fast path sends to `output`."""
+
+    @property
+    def _login_steps(self) -> LoginSteps:
+        assert self._steps is not None, "the login has ended"
+        return self._steps
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the startup sequence, or continue it on the transport that the TLS handshake has created."""
@@ -776,6 +788,7 @@ class ProxyClient(asyncio.Protocol):
         self.session = session
         self.timer = session.timer
         self._task = self._data_future = None  # saves memory on idle connections
+        self._steps = None
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket
             session.attach_socket(self._transport.socket)

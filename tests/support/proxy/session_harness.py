@@ -397,6 +397,7 @@ class SessionHarness:
         pool = session.pool
         # During a wait, the two paths may differ in whether a pool slot is reserved and admission is granted.
         waits, limiter = session._wait_task is not None, self.endpoint.admission.limiter
+        permit = session._admission_control.quarantine_permit
         return {
             "queue": (queue.status, queue.in_batch, queue.is_skipping, queue.has_executed, queue.batch_failed),
             "copying": (queue.is_copying_in, queue.has_ignored_syncs),
@@ -426,7 +427,7 @@ class SessionHarness:
                 limiter.in_flight - (session.permit.is_admitted and waits),
                 limiter.completed,
             ),
-            "quarantine": (self._quarantine_status(), session._admission_control.quarantine_permit.entry is not None),
+            "quarantine": (self._quarantine_status(), permit is not None and permit.entry is not None),
             "orphans": len(self.endpoint.orphans),
             "counters": self._counted(),
             "flags": (

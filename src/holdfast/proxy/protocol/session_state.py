@@ -126,7 +126,7 @@ class SessionState(SessionStateBase):
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
         self._outdated: frozenset[bytes] = EMPTY_SET
-        self._dropped = DroppedStatements()
+        self._dropped: DroppedStatements | None = None
         self._cursors: frozenset[str] = EMPTY_SET
         """Names of the open WITH HOLD cursors."""
         self._script: tuple[bytes, StatementFacts] | None = None  # the query in progress
@@ -378,10 +378,12 @@ class SessionState(SessionStateBase):
     def take_dropped(self) -> DroppedStatements | None:
         """Return and reset the statements dropped by DEALLOCATE or DISCARD since the last call."""
         dropped = self._dropped
-        if not (dropped.parses or dropped.is_all):
-            return None
-        self._dropped = DroppedStatements()
+        self._dropped = None
         return dropped
+
+    def _get_dropped(self) -> DroppedStatements:
+        self._dropped = self._dropped or DroppedStatements()
+        return self._dropped
 
     def _commit(self) -> None:
         for effect in self._uncommitted:
@@ -427,14 +429,14 @@ class SessionState(SessionStateBase):
                 self._drop_prepared([effect.key.encode("latin-1")])
             case EffectKind.DEALLOCATE_ALL:
                 self._drop_prepared(filter(None, list(self.prepared)))  # except the unnamed statement
-                self._dropped.is_all = True
+                self._get_dropped().is_all = True
             case EffectKind.DISCARD_ALL:
                 self.has_reset_application_name = True
                 self.settings.clear()
                 self.proxy_settings.clear()
                 self.pins = self._cursors = EMPTY_SET
                 self._drop_prepared(filter(None, list(self.prepared)))  # except the unnamed statement
-                self._dropped.is_all = True
+                self._get_dropped().is_all = True
 
     def _unset(self, key: str) -> None:
         self.settings.pop(key, None)
@@ -446,7 +448,7 @@ class SessionState(SessionStateBase):
         for name in names:
             message = self.prepared.get(name)
             if message is not None and message[0] == m.PARSE:
-                self._dropped.parses[name] = message
+                self._get_dropped().parses[name] = message
             self.remove_prepared(name)
 
     def build_replay(self, status: int) -> list[ReplayStep]:

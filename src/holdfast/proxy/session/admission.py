@@ -27,7 +27,7 @@ class SessionAdmission:
 
     def __init__(self, session: ThrottleHost) -> None:
         self._session = session
-        self.quarantine_permit = QuarantinePermit()
+        self.quarantine_permit: QuarantinePermit | None = None
         self.throttling: SessionThrottling | None = None
 
     def get_throttling(self) -> SessionThrottling:
@@ -40,7 +40,8 @@ class SessionAdmission:
             self._session.endpoint.throttle.counter.end(self._session.usage, time.monotonic() * 1000)
         if self.throttling is not None:
             self.throttling.release()
-        self._session.endpoint.quarantine.release(self.quarantine_permit)
+        if self.quarantine_permit is not None:
+            self._session.endpoint.quarantine.release(self.quarantine_permit)
 
     @property
     def _has_locks(self) -> bool:
@@ -86,6 +87,7 @@ class SessionAdmission:
         session = self._session
         if session.response_queue.status == m.IN_FAILED_TRANSACTION:
             return None  # the server executes nothing in a failed transaction
+        self.quarantine_permit = self.quarantine_permit or QuarantinePermit()
         return session.endpoint.quarantine.request_admission(
             self.quarantine_permit,
             request.sql,

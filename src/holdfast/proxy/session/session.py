@@ -1345,7 +1345,7 @@ class Session(FastPath):
     def _release_after_response(self) -> None:
         quarantine_permit = self._admission_control.quarantine_permit
         if self.response_queue.is_between_statements:
-            if quarantine_permit.entry is not None and self._wait_task is None:
+            if quarantine_permit is not None and quarantine_permit.entry is not None and self._wait_task is None:
                 self.endpoint.quarantine.on_batch_end(quarantine_permit, failed=self.replies.has_failed)
             if self.pool_handle is not None:
                 self.pool_handle.names.reconcile(self.state.prepared)
