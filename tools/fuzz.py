@@ -141,7 +141,8 @@ class SessionFuzzer:
         pool = harness.session.pool
         leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(harness.endpoint.orphans)}
         leaks["pool queue"] = 0 if pool is None else pool.waiting_count
-        leaks["on probation"] = int(harness.session._admission_control.quarantine_permit.entry is not None)
+        permit = harness.session._admission_control.quarantine_permit
+        leaks["on probation"] = int(permit is not None and permit.entry is not None)
         assert not any(leaks.values()), leaks
         harness.backends.clear()
         if pool is not None:

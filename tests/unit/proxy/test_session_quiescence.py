@@ -96,7 +96,8 @@ class ContendedHarness(SessionHarness):
     def kept(self) -> dict[str, object]:
         """Return the counts that must be zero once the session has ended."""
         session, endpoint, pool = self.session, self.endpoint, self.session.pool
-        entry = session._admission_control.quarantine_permit.entry
+        permit = session._admission_control.quarantine_permit
+        entry = None if permit is None else permit.entry
         return {
             "waits": session._wait_task is not None or session._waiter is not None,
             "in_flight": endpoint.admission.limiter.in_flight,
