@@ -1175,13 +1175,23 @@ class Session(FastPath):
             self._process_server_data(bytes(inspection.client_data))
         elif not self.is_closed:
             self._track_response(b"")
-        is_outdated = self.server is not None and self.server.is_outdated
-        if is_outdated and self.pool_handle is None and not self.sequences.has_unsaved:
+        if self._is_close_pending():
             self.release_idle_server()  # after the next statement, the values would have to be saved again
         if not self.client_parser.is_empty:
             self._resume()
         if self._closes_after_save:
             self.close_unused_server()
+
+    def _is_close_pending(self) -> bool:
+        """Return whether the server connection has stayed open only for its sequence values, which are now saved."""
+        server = self.server
+        if server is None or self.pool_handle is not None or self.sequences.has_unsaved:
+            return False
+        if server.is_outdated:
+            return True
+        # `close_unused_server` spares a client that has sent a statement meanwhile, but a held one cannot run here.
+        is_statement_held = server.on_hold and not self._is_unused
+        return self._closes_after_save and is_statement_held and not self.sequences.prefers_backend
 
     def _end_state_check(self) -> None:
         """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
