@@ -51,8 +51,8 @@ from holdfast_lab.sandbox.startup import bring_up
 
 PHASE_END_EVENTS = {
     "switchover": {
-        "prepare (clients continue)": "switchover.started",
-        "drain and stop": "epoch.opened",
+        "prepare and drain": "switchover.started",
+        "stop": "epoch.opened",
         "promote": "primary.promoted",
         "barrier": "epoch.serving",
         "start as a standby": "postgres.started",
