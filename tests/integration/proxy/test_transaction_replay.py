@@ -205,9 +205,9 @@ async def test_transaction_with_nothing_to_lose_gets_no_error(pair: Pair, pool_m
         ("begin isolation level serializable", read, "commit"),
         ("begin", read, "rollback"),
         ("begin", read, write, "rollback"),
-        ("begin", "select txid_current()", "rollback"),
     ]
     failing = [
+        ("begin", "select txid_current()", "rollback"),
         ("begin", read, read),
         ("begin", read, write, "commit"),
         ("begin", read, "table writing", "commit"),

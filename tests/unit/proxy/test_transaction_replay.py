@@ -478,13 +478,12 @@ async def test_pending_end_of_a_reading_block_survives_a_mismatch(pooling: str, 
 @both_pool_modes
 @pytest.mark.parametrize("effect", [Effect.UNLOGGED, Effect.LOCKS, Effect.UNKNOWN])
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-async def test_unproven_block_without_a_lock_may_only_roll_back(pooling: str, effect: Effect, end: str) -> None:
+async def test_unproven_block_gets_an_error_however_it_ends(pooling: str, effect: Effect, end: str) -> None:
     async with ReplayHarness(pooling) as harness:
         harness.effect = effect
         await harness.run("set holdfast.survivable_errors = off", "begin", "select 1")
         await harness.fail_over()
-        succeeds = end == "rollback" and effect is not Effect.LOCKS
-        assert sqlstates(await harness.run(end)) == ([] if succeeds else ["57P01"])
+        assert sqlstates(await harness.run(end)) == ["57P01"]
         assert b"select 1" not in harness.sent_after_crash
 
 

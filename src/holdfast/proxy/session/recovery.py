@@ -158,18 +158,13 @@ class LossRecovery:
             session.end_recovery(self._apply_outcome())
 
     def _try_defer_loss(self, replay: TransactionReplay) -> bool:
-        """Keep the session after a failed replay, if its client ends the transaction next, or may yet do so.
+        """Keep the session after a mismatch, if its client ends the transaction next, or may yet do so.
 
-        Different results do not matter to a ROLLBACK, nor to the COMMIT of a transaction that has only read. Nor
-        does an outside effect matter to a ROLLBACK, which repeats nothing, unless it may have left session state.
+        Different results do not matter to a ROLLBACK, nor to the COMMIT of a transaction that has only read.
         """
         session = self._session
         interruption = self._interruption
-        failure = replay.failure
-        if failure is None or replay.plan.has_partial_batch or session.state.pins:
-            return False
-        is_only_unproven = failure is IneligibleReason.CATALOG and not interruption.may_have_state
-        if failure is not ReplayResult.MISMATCHED and not is_only_unproven:
+        if replay.failure is not ReplayResult.MISMATCHED or replay.plan.has_partial_batch or session.state.pins:
             return False
         may_commit = interruption.has_only_read
         upcoming = replay.unsent + replay.held_input
@@ -179,7 +174,7 @@ class LossRecovery:
         session.rewind(m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, *replay.prepared_at_loss)
         session.client_parser.take()
         session.client_parser.append(upcoming)
-        self._count_replay(ReplayResult.REPLAYED if is_ending else failure)
+        self._count_replay(ReplayResult.REPLAYED if is_ending else ReplayResult.MISMATCHED)
         if not is_ending:
             self._record_loss()
         session.end_recovery(DeferredLoss(interruption.reason, EMPTY_TRANSACTION if may_commit else None))
