@@ -311,7 +311,8 @@ class UpgradeService:
                 await self._build_standby(request, state.committed.leader.node)
             case UpgradeOperation.FINISH:
                 await cancel_and_wait(self._archiving)
-                await finish_node(self._get_settings(), self._instance.layout, state.cluster_id)
+                gaps = await finish_node(self._get_settings(), self._instance.layout, state.cluster_id)
+                return replace(self.get_status(), archive_gaps=gaps)
         return self.get_status()
 
     def _get_observation(self) -> Observation:

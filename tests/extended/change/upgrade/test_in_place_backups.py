@@ -138,6 +138,20 @@ async def test_standby_completes_the_old_archive_for_a_lost_primary(cluster: Loc
     assert await count_rows_of_old_version(cluster, open_path / "old") == 11
 
 
+async def test_command_reports_a_segment_that_no_node_has(cluster: LocalCluster) -> None:
+    await query(cluster.write_dsn, SCHEMA)
+    await run_json(cluster, "backup", "create")
+    primary = await current_leader(cluster)
+    async with start_upgrade(cluster) as command:
+        for node in dict.fromkeys((primary, *cluster.nodes)):
+            await wait_for_stage(cluster, node, Stage.READY if node == primary else Stage.ACTIVE, command)
+            (segment,) = cluster.layout.data_dir(node).parent.glob(f"*/*/{FINAL_WAL_DIR}/*")
+            segment.unlink()
+        output, _ = await command.communicate()
+    assert command.returncode == 0
+    assert any(f"{segment.name} is missing" in warning for warning in json.loads(output)["warnings"])
+
+
 async def test_command_removes_the_files_of_a_forgotten_upgrade(cluster: LocalCluster, open_path: Path) -> None:
     await query(cluster.write_dsn, SCHEMA)
     await run_json(cluster, "backup", "create")

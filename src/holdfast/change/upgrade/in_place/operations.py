@@ -98,6 +98,7 @@ class _InPlaceUpgrade:
         self._result = InPlaceResult()
         self._phase: str | None = None
         self._held_since_s: float | None = None
+        self._archive_gaps: tuple[str, ...] = ()
 
     async def run(self) -> InPlaceResult:
         procedure = self._procedure
@@ -109,6 +110,7 @@ class _InPlaceUpgrade:
         if needs_check and not await self._check():
             if not (result.refusals or procedure.dry_run):
                 await self._clean_up()  # a forgotten upgrade, or a node that was away, has left the old files
+                result.warnings += self._archive_gaps
             return result
         steps = self._build_steps()
         try:
@@ -122,7 +124,7 @@ class _InPlaceUpgrade:
         result.to_version = procedure.data["to_version"]
         result.estimated_downtime_s = procedure.data["estimate_s"]
         result.durability = procedure.data["durability"]
-        result.warnings = procedure.data["notices"]
+        result.warnings = [*procedure.data["notices"], *self._archive_gaps]
         if procedure.dry_run and not needs_check:
             result.warnings.append("this is the plan of the unfinished upgrade; its checks were not repeated")
         await procedure.finish()
@@ -283,7 +285,9 @@ class _InPlaceUpgrade:
     async def _clean_up(self) -> None:
         state = await self._read_state()
         for node in dict.fromkeys((state.committed.leader.node, *state.data_nodes)):
-            await self._ask(node, UpgradeOperation.FINISH)
+            status = await self._ask(node, UpgradeOperation.FINISH)
+            if status.archive_gaps is not None:  # a later node may have the segment that an earlier one lacks
+                self._archive_gaps = status.archive_gaps
 
     async def _discard(self) -> None:
         for node in self._cluster.nodes:

@@ -65,3 +65,5 @@ class NodeUpgradeStatus(JsonRecord):
     """After `UpgradeOperation.CHECK`, the version of the requested programs."""
     check: UpgradeCheck | None = None
     """The result of that check; None if the node runs that version already."""
+    archive_gaps: tuple[str, ...] | None = None
+    """After `UpgradeOperation.FINISH`, a message for each incomplete archive; None if the node has not looked."""
