@@ -646,7 +646,7 @@ class ClusterControl:
         except DcsUnavailableError as error:
             return False, str(error)
         self._record("ramp.requested", cluster_state.epoch, timestamp, action=command.action.value)
-        return True, f"sent {command.action.value} to every proxy with a ramp in epoch {command.epoch}"
+        return True, f"sent {command.action} to the proxies in epoch {command.epoch}: see `holdfast traffic ramp show`"
 
     async def review_quarantined_query(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Release or keep a quarantined query. Raises ConfigurationError for an unknown decision."""

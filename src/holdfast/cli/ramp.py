@@ -12,6 +12,7 @@ from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.policy import submit_request
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.proxy_status import AdmissionStatus
+from holdfast.core.model.ramp import format_progress
 
 
 @click.group()
@@ -19,7 +20,8 @@ def ramp() -> None:
     """Show admission control, and control the traffic ramp after a promotion.
 
     A new primary has cold caches and faces a backlog, so the proxies first admit a fraction of the baseline concurrency
-    and raise it in steps. See the policy settings `ramp_start_percent` and `ramp_window_s`.
+    and raise it in steps. See the policy settings `ramp_start_percent`, `ramp_min_duration_s` and
+    `shed_min_duration_s`.
     """
 
 
@@ -28,7 +30,7 @@ def ramp() -> None:
 @json_option
 @click.pass_context
 def show(ctx: click.Context, as_json: bool) -> None:
-    """Show each proxy's in-flight, waiting and rejected statements by class, and its current ramp step.
+    """Show each proxy's in-flight, waiting and rejected statements by class, and its progress after a failover.
 
     Exit with status 1 if a proxy cannot be queried.
     """
@@ -79,19 +81,25 @@ def faster(as_json: bool) -> None:
 @cluster_options
 @json_option
 def end(as_json: bool) -> None:
-    """End the ramp and remove its limit."""
+    """End the ramp and the shedding of non-essential work on all proxies."""
     submit_request("/ramp", {"action": "end"}, as_json)
 
 
 def _format_port(port: str, state: AdmissionStatus) -> Iterator[str]:
     limit = "no limit" if state["limit"] is None else f"limit {state['limit']}"
     yield f"{port}: {limit}; {state['in_flight']} in flight, {state['waiting']} waiting; baseline {state['baseline']}"
+    if (shed := state.get("shed")) is not None:
+        yield f"  shedding {', '.join(shed['classes'])}: {format_progress(shed)}"
     ramp_state = state["ramp"]
     if ramp_state is not None:
         held = ", HELD by the operator" if ramp_state["held"] else ""
         since = f"{ramp_state['since_ms'] / 1000:.1f} s elapsed (window: {ramp_state['window_s']} s)"
+        if ramp_state.get("min_duration_s"):
+            since = format_progress(ramp_state)
         step = f"{ramp_state['percent']} % of baseline {ramp_state['baseline']}"
         yield f"  ramp of epoch {ramp_state['epoch']}: {step}, {since}{held}"
+        if extra_slots := ramp_state.get("extra_slots"):
+            yield f"  limit raised by {extra_slots}, because no transaction completed"
         yield from _format_server_load(ramp_state.get("server") or {}, ramp_state.get("saturation_signals") or [])
     for name, class_state in state["classes"].items():
         over = f", {class_state['over_quota']} of these over quota" if class_state.get("over_quota") else ""

@@ -417,6 +417,8 @@ _FAILOVER_TEMPLATES = {
     "index.failed": "could not build an index on {index}{requested_by}: {reason}",
     "session.deadlock": "reported a deadlock: the transaction of {user} in {database} was aborted ({statement}); "
     "other statements: {others}",
+    "shed.started": "began to shed the work of {classes}, until {min_duration_s} s after the failover",
+    "shed.ended": "stopped shedding after {duration_ms} ms and {rejected} rejected statements",
     "ramp.started": "started the ramp at {limit} concurrent statements, {percent} % of the baseline of {baseline}",
     "ramp.step": "set the limit to {limit} concurrent statements, {percent} % of the baseline of {baseline}; "
     "{queued} were queued in the previous step",

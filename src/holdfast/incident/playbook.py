@@ -5,6 +5,7 @@ The letters of the steps spell FAILOVER. Each step ends with evidence or with th
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -145,15 +146,27 @@ class IsolationEvidence:
 
 @dataclass(frozen=True, slots=True)
 class LoadShedEvidence:
-    """Initial concurrency limit of the ramp."""
+    """Initial concurrency limit of the ramp, or 0, and the shedding, whose figures are known once it has ended."""
 
     proxies: tuple[str, ...]
     limit: int
     percent: int
+    shed_classes: str = ""
+    shed_ms: int | None = None
+    rejected: int = 0
 
     @property
     def message(self) -> str:
-        return f"initial limit of {pluralize(self.limit, 'concurrent statement')}, {self.percent} % of the baseline"
+        parts = []
+        if self.shed_ms is not None:
+            rejected = pluralize(self.rejected, "statement")
+            parts.append(f"shed {self.shed_classes} for {format_duration(self.shed_ms)} ({rejected})")
+        elif self.shed_classes:
+            parts.append(f"began to shed {self.shed_classes}")
+        if self.limit:
+            limit = pluralize(self.limit, "concurrent statement")
+            parts.append(f"initial limit of {limit}, {self.percent} % of the baseline")
+        return "; ".join(parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -398,9 +411,19 @@ def _describe_isolation(
 def _evaluate_load_shed(
     context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
 ) -> StepStatus:
-    if begun := context.find_events("ramp.started"):
+    if begun := context.find_events("ramp.started", "shed.started"):
+        ramp = (context.find_events("ramp.started") or begun)[0]
+        shed = context.find_events("shed.started")
+        ended = [
+            e for e in context.find_events("shed.ended") if e.detail.get("failover_epoch") == context.history.epoch
+        ]
         evidence = LoadShedEvidence(
-            _list_sources(begun), _get_int_detail(begun[0], "limit"), _get_int_detail(begun[0], "percent")
+            _list_sources(begun),
+            _get_int_detail(ramp, "limit"),
+            _get_int_detail(ramp, "percent"),
+            shed_classes=str(shed[0].detail.get("classes")) if shed else "",
+            shed_ms=max((_get_int_detail(e, "duration_ms") for e in ended), default=None),
+            rejected=sum(_get_int_detail(e, "rejected") for e in ended),
         )
         return StepStatus(step, StepState.DONE, statuses["F"].ended_ms, context.get_offset_ms(begun[0]), evidence)
     if waits_for:
@@ -478,18 +501,20 @@ def _evaluate_ramp(
 ) -> StepStatus:
     if waits_for:
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
-    if statuses["L"].state is not StepState.DONE:
-        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
     begun = context.find_events("ramp.started")
+    if not begun:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
     ended = context.find_events("ramp.ended")
     steps = context.find_events("ramp.step")
     began_ms = context.get_offset_ms(begun[0])
     if set(_list_sources(begun)) <= set(_list_sources(ended)):
-        evidence = RampEvidence(len(steps), max(_get_int_detail(e, "duration_ms") for e in ended))
+        step_count = max(Counter(event.source for event in steps).values(), default=0)  # each process has its own
+        evidence = RampEvidence(step_count, max(_get_int_detail(e, "duration_ms") for e in ended))
         return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(ended[-1]), evidence)
     silence_ms = context.now_ms - max(e.time_ms for e in (*begun, *steps))
-    # No step lasts longer than the window, unless the operator holds it.
-    is_overdue = silence_ms > 1000 * _get_int_detail(begun[-1], "window_s") + PROXY_REPORT_TIMEOUT_MS
+    # No step lasts longer than the window or the minimum duration, unless the operator holds it.
+    step_max_s = max(_get_int_detail(begun[-1], name) for name in ("window_s", "min_duration_s"))
+    is_overdue = silence_ms > 1000 * step_max_s + PROXY_REPORT_TIMEOUT_MS
     if is_overdue and not context.find_events("ramp.requested"):
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP_END)
     percent = _get_int_detail((steps or begun)[-1], "percent")

@@ -820,11 +820,12 @@ def create_session(
     """Create a session, with read routing if the startup message or the policy selects it."""
     session = Session(client, endpoint, login, process_id, secret)
     if endpoint.kind is EndpointKind.WRITE:
-        route = ReadRoute(
-            get_startup_route(login.parameters) or endpoint.routing.policy.get_route(login.user, login.database)
-        )
-        if route is ReadRoute.AUTO:
-            session.enable_read_routing(route)
+        policy = endpoint.routing.policy
+        chosen = get_startup_route(login.parameters) or policy.find_route_override(login.user, login.database)
+        route = ReadRoute(chosen or policy.get_route(login.user, login.database))
+        prefers_standbys = chosen != ReadRoute.PRIMARY and endpoint.admission.prefers_standbys(login)
+        if route is ReadRoute.AUTO or prefers_standbys:
+            session.enable_read_routing(route, prefers_standbys=prefers_standbys)
     return session
 
 

@@ -28,14 +28,13 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_response import INTERRUPTED_EVENT
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
-from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.proxy_backends import derive_process_id
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.core.model.proxy_status import HistogramStatus, LatencyStatus, ProxyStatus
-from holdfast.core.model.ramp import RampAction, RampRequest
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.dcs.event_log import EventLog
@@ -48,6 +47,7 @@ from holdfast.proxy.admin.settings import is_reloadable, reload
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.quarantine import Quarantine
 from holdfast.proxy.admission.quarantine_records import QuarantineRecords
+from holdfast.proxy.admission.ramp_control import RampControl
 from holdfast.proxy.admission.server_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.admission.throttle import describe_throttling
 from holdfast.proxy.backend_reports import report_backends
@@ -173,7 +173,6 @@ class Proxy:
         self._service_tasks: list[asyncio.Task[None]] = []
         self._close_idle_task: asyncio.Task[None] | None = None
         self._switchover_announcement_key = keys.announced_switchover
-        self._ramp_request_key = keys.ramp_request
         self.dcs_synced = asyncio.Event()
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
@@ -297,6 +296,10 @@ class Proxy:
 
     def _create_monitors(self, dcs: Dcs, keys: DcsKeys) -> None:
         self._backend_waits = BackendWaitSampler(self.routing)
+        admission = self.endpoints[EndpointKind.WRITE].admission
+        admission.on_shedding = self._apply_shedding
+        source = PROXY_SOURCE_PREFIX + self._address.service_name
+        self._ramp_control = RampControl(admission, self.routing, dcs, keys, source)
         self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
         commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
         self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
@@ -389,6 +392,7 @@ class Proxy:
             self.errors.run,
             self._quarantine_records.run,
             self.quarantine.run,
+            self._ramp_control.run,
             partial(poll_load_during_ramp, write_admission, self.routing, self.settings.timeouts.peer_timeout_ms),
             *(
                 partial(poll_activity, e.throttle, e.admission, self.routing, is_write_port=kind is EndpointKind.WRITE)
@@ -547,6 +551,7 @@ class Proxy:
         self._quarantine_records.apply_dcs_change(change, self.quarantine)
         self._holds.apply(change)
         self._canary.apply_dcs_change(change)
+        self._ramp_control.apply_dcs_change(change)
         is_repeated = self.routing.is_repeated(change)
         if self.routing.apply(change):
             if self.routing.is_standby_region and not was_standby_region:
@@ -559,10 +564,6 @@ class Proxy:
                 self._interrupted_commits.release_abandoned()
             if self.routing.is_switchover_pending() and not was_switchover_pending:
                 self._close_idle_servers()
-            if isinstance(change, WatchResync):
-                self._replay_ramp_request(change)
-        elif isinstance(change, KeyPut) and change.entry.key == self._ramp_request_key:
-            self._apply_ramp_request(change.entry.value)
         elif isinstance(change, KeyPut) and change.entry.key == self._switchover_announcement_key:
             is_closing_idle = self._close_idle_task is not None and not self._close_idle_task.done()
             if change.entry.value == str(self.routing.epoch).encode() and not is_closing_idle:
@@ -588,25 +589,14 @@ class Proxy:
         cluster_state = self.routing.cluster_state
         self.breakers.apply_policy(self.routing.policy)
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)
+        self._ramp_control.follow_routing()
         if (state := self.routing.primary_state) is not None and state.phase is EpochPhase.SERVING:
-            self.endpoints[EndpointKind.WRITE].admission.on_primary_serving(state.epoch, state is not cluster_state)
             self._impact.on_primary_serving(state.epoch)
 
-    def _replay_ramp_request(self, change: WatchResync) -> None:
-        """Apply the last ramp request, which may have been missed while the DCS was unreachable."""
-        for entry in change.snapshot.entries:
-            if entry.key == self._ramp_request_key:
-                self._apply_ramp_request(entry.value, may_be_duplicate=True)
-
-    def _apply_ramp_request(self, raw: bytes, *, may_be_duplicate: bool = False) -> None:
-        try:
-            request = RampRequest.from_json(raw)
-        except StoredStateError as error:
-            log.error("dcs.unreadable", key=self._ramp_request_key, error=str(error))
-            return
-        is_duplicate = may_be_duplicate and request.action is RampAction.FASTER
-        if request.epoch == self.routing.epoch and not is_duplicate:
-            self.endpoints[EndpointKind.WRITE].admission.apply_ramp_request(request.action)
+    def _apply_shedding(self) -> None:
+        for session in list(self._sessions.values()):
+            if session.may_be_shed:
+                session.fall_back()
 
     def _record_event(self, kind: str, rule: str | None, detail: dict[str, JsonValue]) -> None:
         self._event_log.record(kind, self.routing.epoch, rule, timestamp=None, **detail)

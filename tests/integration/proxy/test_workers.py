@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from itertools import accumulate
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import psutil
@@ -24,6 +25,7 @@ from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.model.ramp import RampAction, RampRequest
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.deploy.vip.network import is_listening
 from holdfast.proxy.admin.show_columns import TABLES
@@ -31,7 +33,7 @@ from tests.integration.proxy.test_encryption import write_certificate
 from tests.support.dcs.cluster_client import create_client
 from tests.support.dcs.fixtures import installation, own_etcd
 from tests.support.dcs.harness import EtcdProcess
-from tests.support.proxy.cluster import KEYS, fetch, until
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, fetch, until
 from tests.support.proxy.servers import Server
 from tests.support.proxy.service import Connection, ProxyService
 
@@ -307,3 +309,25 @@ async def test_ramp_starts_from_the_baseline_of_all_workers(service: ProxyServic
     await service.wait_for_status(lambda status: status["epoch"] == 2)
     events = await service.cluster.wait_for_events("ramp.started", lambda found: len(found) == 2)
     assert {(event.source[-2:], event.detail["baseline"]) for event in events} == {("#1", 12), ("#2", 12)}
+
+
+@pytest.mark.extended
+async def test_replaced_worker_sheds_until_the_operator_ends_it(service: ProxyService, shared_primary: Server) -> None:
+    cluster = service.cluster
+    await cluster.change_policy(shed_min_duration_s=300, ramp_min_duration_s=900)
+    await service.start()
+    for number in (1, 2):  # each worker knows the first primary
+        await fetch(await service.connect(number), "select 1")
+    await cluster.serve(SimpleNamespace(name="n3", port=shared_primary.port), 2)
+    await cluster.wait_for_events("shed.started", lambda found: len(found) == 2)
+    await service.replace_worker(2)
+    await cluster.wait_for_events("shed.started", lambda found: len(found) == 3)
+    jobs = [await service.connect(number, options=f"{SURVIVABLE} -c holdfast.class=background") for number in (1, 2)]
+    for job in jobs:
+        with pytest.raises(psycopg.errors.TooManyConnections):
+            await job.execute("select 1")
+    status = (await service.status())["admission"]["write"]
+    assert (status["limit"], status["shed"]["min_duration_s"], status["shed"]["rejected"]) == (8, 300, 2)
+    await cluster.dcs.put(KEYS.ramp_request, RampRequest(2, RampAction.END).to_json())
+    await service.wait_for_status(lambda s: s["admission"]["write"]["limit"] is None)
+    assert (await service.status())["admission"]["write"]["shed"] is None

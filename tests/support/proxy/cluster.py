@@ -100,10 +100,14 @@ class Cluster:
 
     async def disable_commit_tracking(self) -> None:
         """Report lost commits as unknown at once, instead of waiting for an agent that does not exist."""
+        await self.change_policy(commit_tracking=False)
+
+    async def change_policy(self, **changes: Any) -> None:
+        """Change the stored policy, and wait until the proxy has applied it."""
         entry = await self.dcs.get(KEYS.policy)
-        policy = DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
-        await self.dcs.put(KEYS.policy, policy.with_changes({"commit_tracking": False}).to_json())
-        await until(lambda: self.proxy is None or not self.proxy.routing.policy.commit_tracking)
+        policy = (DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)).with_changes(changes)
+        await self.dcs.put(KEYS.policy, policy.to_json())
+        await until(lambda: self.proxy is None or self.proxy.routing.policy == policy)
 
     async def close(self) -> None:
         if self.proxy is not None:

@@ -257,6 +257,17 @@ def test_no_step_of_past_incident_is_unfinished() -> None:
             assert not past.losses.nothing_lost
 
 
+def test_shedding_without_a_ramp_is_evidence_only_of_the_shed_load() -> None:
+    events = [
+        *(e for e in ORDERED if not e.kind.startswith("ramp.")),
+        event(210, PROXY, "shed.started", 2, None, classes="background", min_duration_s=300, failover_epoch=2),
+        event(300_210, PROXY, "shed.ended", 2, None, duration_ms=300_000, rejected=7, failover_epoch=2),
+    ]
+    statuses = steps(events, 600_000)
+    assert statuses["L"].message == "shed background for 5 min 0 s (7 statements)"
+    assert statuses["E"].skip_reason is SkipReason.NO_RAMP
+
+
 def test_ramp_of_silent_proxy_is_not_running_unless_operator_holds_it() -> None:
     events = [e for e in ORDERED if e.kind != "ramp.ended"]
     assert steps(events, 600_000)["E"].skip_reason is SkipReason.NO_RAMP_END

@@ -17,6 +17,7 @@ from holdfast.core.model.proxy_status import (
     StandbyReadStatus,
     ThrottlingStatus,
 )
+from holdfast.core.model.ramp import format_progress
 from holdfast.core.model.server_activity import WINDOW_SAMPLES, ThrottleRule
 
 _THROTTLE_REASONS: Mapping[str, str] = {
@@ -112,7 +113,12 @@ def _describe_lagging_standbys(standbys: list[StandbyReadStatus]) -> Iterator[Fi
 
 
 def _describe_admission(port: str, state: AdmissionStatus) -> Iterator[Finding]:
-    """Describe an active ramp or limit, if statements are waiting or were recently rejected."""
+    """Describe shedding, and an active ramp or limit if statements are waiting or were recently rejected."""
+    if (shed := state.get("shed")) is not None:
+        message = f"SHEDDING {', '.join(shed['classes'])}: {format_progress(shed)}; {shed['rejected']} rejected"
+        hint = "`holdfast traffic ramp end` ends shedding and the ramp."
+        action = "the proxy rejects non-essential work after a failover"
+        yield Finding("admission_limited", Severity.WARNING, message, hint=hint, action=action)
     ramp = state["ramp"]
     refused = state["recent_rejected"]
     details = [f"{state['waiting']} waiting"] if ramp is not None or state["recent_waiting"] else []
@@ -120,6 +126,8 @@ def _describe_admission(port: str, state: AdmissionStatus) -> Iterator[Finding]:
     if ramp is not None:
         held = ", HELD by the operator" if ramp["held"] else ""
         rule = f"RAMP of epoch {ramp['epoch']}: {ramp['percent']} % of baseline concurrency {ramp['baseline']}{held}"
+        if ramp.get("min_duration_s"):
+            details.insert(0, format_progress(ramp))
     elif state["limit"] is not None:
         rule = f"the {port} port admits at most {pluralize(state['limit'], 'statement')} at once"
     else:

@@ -116,7 +116,7 @@ class Policy(validation.DynamicSettings):
     """Incidents that get no automatic action: a list of `primary-outage` (a failover then needs approval),
     `high-latency`, `rising-lag`, `disk-exhaustion` and `memory-and-connections`."""
     admission: bool = True
-    """Enable admission control in the proxies: throttling, concurrency limits, quotas and the ramp."""
+    """Enable admission control in the proxies: throttling, concurrency limits, quotas, shedding and the ramp."""
     max_concurrent_statements: int | None = Field(None, ge=1, le=100_000)
     """Limit on concurrent statements for each port of each proxy."""
     throttling: ThrottlingMode = ThrottlingMode.ON
@@ -126,6 +126,14 @@ class Policy(validation.DynamicSettings):
     """Percentage of the baseline concurrency admitted right after a promotion. 100 disables the ramp."""
     ramp_window_s: int = Field(60, ge=1, le=3600)
     """Time in which the ramp reaches 100 %, unless the new primary regains its usual latency earlier."""
+    ramp_min_duration_s: Annotated[int, AddedIn("0.3.0")] = Field(0, ge=0, le=86_400)
+    """Shortest time in which the ramp reaches 100 % after a failover, however healthy the new primary is."""
+    shed_min_duration_s: Annotated[int, AddedIn("0.3.0")] = Field(0, ge=0, le=86_400)
+    """Time after a failover for which the read-write port rejects the work of `shed_classes`."""
+    shed_classes: Annotated[tuple[traffic_classes.ClassName, ...], AddedIn("0.3.0")] = Field(
+        ("background",), max_length=64
+    )
+    """Traffic classes whose work is not essential."""
     prewarm_mib_per_s: int = Field(0, ge=0, le=10_000)
     """Read rate at which standbys and a new primary load the primary's cached blocks. 0 disables prewarming."""
     prewarm_max_list_kib: int = Field(4096, ge=16, le=65_536)
@@ -237,11 +245,15 @@ class Policy(validation.DynamicSettings):
         return self.quarantine is not QuarantineMode.OFF and self.responds_to(IncidentKind.MEMORY_AND_CONNECTIONS)
 
     def get_route(self, user: str, database: str) -> ReadRoute:
-        """Return a session's default read route; the most specific override applies."""
+        """Return a session's default read route."""
+        return self.find_route_override(user, database) or self.route
+
+    def find_route_override(self, user: str, database: str) -> ReadRoute | None:
+        """Return the most specific entry of `route_overrides` that covers a session."""
         for name in (f"{user}@{database}", user, f"@{database}"):
             if name in self.route_overrides:
                 return self.route_overrides[name]
-        return self.route
+        return None
 
     @property
     def is_replay_enabled(self) -> bool:
@@ -359,7 +371,7 @@ class Policy(validation.DynamicSettings):
             raise ValueError(f"should be one of {', '.join(map(str, LATENCY_OBJECTIVES_MS))}")
         return latency_ms
 
-    @field_validator("objective_excluded_classes", "game_day_faults", mode="before")
+    @field_validator("objective_excluded_classes", "shed_classes", "game_day_faults", mode="before")
     @classmethod
     def _split_list(cls, value: object) -> object:
         entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
@@ -406,9 +418,13 @@ class Policy(validation.DynamicSettings):
             else:
                 merged[name] = value
         try:
-            return Policy.model_validate(merged)
+            policy = Policy.model_validate(merged)
         except ValidationError as error:
             raise ConfigurationError("; ".join(_format_error(e) for e in error.errors())) from error
+        for name in policy.shed_classes:
+            if name not in policy.get_traffic_classes():
+                raise ConfigurationError(f"policy shed_classes: there is no class {name}: define it, or omit it here")
+        return policy
 
 
 def _covers_login(entries: tuple[str, ...], user: str, database: str) -> bool:

@@ -702,6 +702,8 @@ class ProxyTimeouts:
     fast_poll_window_ms: ClassVar[int] = 200
     """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
     fast_poll_interval_ms: ClassVar[int] = 5
+    late_failover_ms: ClassVar[int] = 10_000
+    """After an outage of the DCS of this length, and for as long again, a failover that a proxy sees may be old."""
     standby_transaction_wait_ms: ClassVar[int] = 50
     """Time that a read-only transaction waits for a standby connection and for the replay of its session's writes."""
     max_concurrent_standby_connects: ClassVar[int] = 4

@@ -258,6 +258,18 @@ class RampStatus(TypedDict):
     held: bool
     server: dict[str, float | None]
     saturation_signals: list[str]
+    min_duration_s: NotRequired[int]
+    extra_slots: NotRequired[int]
+
+
+class ShedStatus(TypedDict):
+    """The shedding of non-essential work after the failover that began ``epoch``."""
+
+    epoch: int
+    classes: list[str]
+    since_ms: int
+    min_duration_s: int
+    rejected: int
 
 
 class ClassQueueStatus(TypedDict):
@@ -280,6 +292,7 @@ class AdmissionStatus(TypedDict):
     baseline: int
     baseline_ms: float | None
     ramp: RampStatus | None
+    shed: NotRequired[ShedStatus | None]
     classes: dict[str, ClassQueueStatus]
 
 

@@ -1,4 +1,4 @@
-"""Operator requests that control the admission ramp of all proxies through the DCS."""
+"""Operator requests that control the admission ramp of all proxies through the DCS, and its progress."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from holdfast.core.model.formatting import format_duration
 from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.proxy_status import RampStatus, ShedStatus
 
 RULES: Final = {
     "ramp.end": "the operator or the policy ended the ramp",
@@ -35,3 +37,9 @@ class RampRequest(JsonRecord):
 
     epoch: int
     action: RampAction
+
+
+def format_progress(status: RampStatus | ShedStatus) -> str:
+    """Return text such as ``1 min 5 s of at least 5 min 0 s``."""
+    minimum_ms = 1000 * status.get("min_duration_s", 0)
+    return f"{format_duration(status['since_ms'])} of at least {format_duration(minimum_ms)}"

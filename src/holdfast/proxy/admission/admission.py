@@ -1,4 +1,4 @@
-"""Admission control for one endpoint: drives the concurrency limiter and the ramp."""
+"""Admission control for one endpoint: drives the concurrency limiter, shedding and the ramp."""
 
 from __future__ import annotations
 
@@ -21,17 +21,21 @@ from holdfast.core.model.ramp import RampAction
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admission.admission_base import AdmissionBase
+from holdfast.proxy.admission.failover_progress import FailoverProgress
 from holdfast.proxy.admission.limiter import ConcurrencyLimiter, Permit
 from holdfast.proxy.admission.ramp import (
     MIN_CONCURRENCY,
+    STALL_MS,
     Ramp,
     RampStepHealth,
     compute_baseline,
     compute_median,
     evaluate_ramp,
     start_ramp,
+    start_timed_ramp,
 )
-from holdfast.proxy.admission.rejection import AdmissionRejection
+from holdfast.proxy.admission.rejection import AdmissionRejection, compute_retry_ms
+from holdfast.proxy.admission.shedding import Shedding
 from holdfast.proxy.admission.sustained_conditions import QueuePressure
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
@@ -85,6 +89,13 @@ class Admission(AdmissionBase):
         self.ramp: Ramp | None = None
         self.epoch = 0
         """The latest epoch in which a primary served, or 0."""
+        self.failover_epoch = 0
+        """The latest epoch that is known to have begun with a failover, or 0."""
+        self.shedding = Shedding(record_event)
+        self.on_shedding: Callable[[], None] = lambda: None
+        """Called when further sessions may have become subject to shedding."""
+        self._extra_slots = 0
+        self._stalled_since_ms = 0.0
         self._baseline = _Baseline(deque(maxlen=BASELINE_SAMPLE_COUNT), deque(maxlen=BASELINE_SAMPLE_COUNT))
         self._baseline_latency_ms: float | None = None
         self._pressure = QueuePressure()
@@ -164,6 +175,22 @@ class Admission(AdmissionBase):
     def queue_timeout_ms(self, traffic_class: str) -> int:
         return self._classes.get(traffic_class, self._classes[DEFAULT_CLASS]).queue_timeout_ms
 
+    def prefers_standbys(self, login: StartupMessage) -> bool:
+        return self._classes[self._resolve_class(login)].prefer_standbys
+
+    def shed(self, traffic_class: str) -> m.ErrorReport:
+        """Count a statement of one of `Shedding.classes` as rejected, and return its error."""
+        self.shedding.rejected += 1
+        self.limiter.queues[traffic_class].rejected += 1
+        remaining_ms = max(0.0, self.shedding.ends_ms - _now_ms())
+        retry_ms = compute_retry_ms(remaining_ms, random.random())  # bounded, because the operator may end it sooner
+        return m.error(
+            SQLSTATE_QUEUE_FULL,
+            f"work of class {traffic_class} is shed after a failover",
+            detail=f"class={traffic_class} retry_after_ms={retry_ms}",
+            hint=f"Nothing was executed. Shedding ends in {math.ceil(remaining_ms / 1000)} s.",
+        )
+
     def try_admit(self, permit: Permit, *, force: bool = False) -> bool:
         """Admit a statement if the limits allow it or ``force`` is set. Otherwise, call `enqueue` before awaiting."""
         return self.limiter.try_admit(permit, _now_ms(), force=force)
@@ -234,9 +261,18 @@ class Admission(AdmissionBase):
         self._share_classes()
         if self.ramp is not None and not policy.admission:
             self._end_ramp("ramp.end")
+        if self.ramp is not None and self._is_ramp_timed:
+            self.ramp = replace(self.ramp, min_duration_ms=1000 * policy.ramp_min_duration_s)
+        self.shedding.update(policy, _now_ms())
+        if self.shedding.classes:
+            self.on_shedding()
         self._set_limit()
 
-    def on_primary_serving(self, epoch: int, is_remote: bool = False) -> None:
+    @property
+    def _is_ramp_timed(self) -> bool:
+        return self.ramp is not None and self.ramp.min_duration_ms > 0
+
+    def on_primary_serving(self, epoch: int, is_remote: bool = False, failover: FailoverProgress | None = None) -> None:
         """Start a ramp if ``epoch`` has a new primary, unless it is the first that this proxy sees.
 
         A primary in the other region gets none, because the ramp would take the round trip for overload.
@@ -249,28 +285,68 @@ class Admission(AdmissionBase):
         if is_remote and self.ramp is not None:
             self._end_ramp("ramp.end")
             self._set_limit()
+        if is_remote:
+            self.shedding.end(_now_ms())
+        elif failover is not None:
+            self.on_failover(failover)
         if is_first or is_remote or not self._policy.admission:
             return
         self.on_promotion()
-        concurrency = self.ramp.baseline if self.ramp is not None else self.own_baseline + self.sibling_baseline
+        if not self._is_ramp_timed:  # a switchover neither shortens nor restarts the minimum time
+            ramp = start_ramp(
+                self._baseline_concurrency,
+                start_percent=self._policy.ramp_start_percent,
+                window_ms=self._policy.ramp_window_s * 1000,
+                now_ms=_now_ms(),
+                max_limit=self._policy.max_concurrent_statements,
+            )
+            self._replace_ramp(ramp)
+
+    def on_failover(self, progress: FailoverProgress) -> None:
+        """Start shedding and a timed ramp for what remains of the policy's minimum times."""
+        policy = self._policy
+        self.failover_epoch = progress.epoch
+        if not policy.admission:
+            return
+        now_ms = _now_ms()
+        started_ms = now_ms - progress.age_ms
+        if progress.may_shed:
+            self.shedding.start(policy, progress.epoch, started_ms, now_ms)
+        if self.shedding.classes:
+            self.on_shedding()
+            self._has_work.set()
+        ramp = start_timed_ramp(
+            max(progress.baseline, self._baseline_concurrency),
+            start_percent=policy.ramp_start_percent,
+            window_ms=policy.ramp_window_s * 1000,
+            min_duration_ms=policy.ramp_min_duration_s * 1000,
+            started_ms=started_ms,
+            now_ms=now_ms if progress.held_after_ms is None else started_ms + progress.held_after_ms,
+        )
+        if ramp is not None and progress.may_ramp:
+            self._replace_ramp(replace(ramp, is_held=progress.held_after_ms is not None))
+
+    @property
+    def _baseline_concurrency(self) -> int:
+        return self.ramp.baseline if self.ramp is not None else self.own_baseline + self.sibling_baseline
+
+    def _replace_ramp(self, ramp: Ramp | None) -> None:
+        if ramp is None:
+            self._end_ramp("ramp.end")
+            return
         if self.ramp is None:
             self._baseline_latency_ms = self._baseline.latency_ms
-        start_percent = self._policy.ramp_start_percent
-        window_ms = self._policy.ramp_window_s * 1000
-        previous_ramp = self.ramp
-        max_limit = self._policy.max_concurrent_statements
-        self.ramp = start_ramp(
-            concurrency, start_percent=start_percent, window_ms=window_ms, now_ms=_now_ms(), max_limit=max_limit
-        )
-        if previous_ramp is not None and self.ramp is None:
-            self._record_ramp_end(previous_ramp, "ramp.end", None)
+        self.ramp = ramp
         self._begin_step()
-        if self.ramp is not None:
-            self.record_event(
-                "ramp.started", None, {**self._describe_ramp(self.ramp), "window_s": self._policy.ramp_window_s}
-            )
-            self._has_work.set()
-            self.ramp_active.set()
+        detail = {**self._describe_ramp(ramp), **self._describe_minimum(ramp), "window_s": self._policy.ramp_window_s}
+        self.record_event("ramp.started", None, detail)
+        self._has_work.set()
+        self.ramp_active.set()
+
+    def is_controlled_by(self, epoch: int) -> bool:
+        """Return whether a request that was made in ``epoch`` applies. The minimum times outlast a switchover."""
+        first_epoch = self.failover_epoch if self._is_ramp_timed else self.epoch
+        return first_epoch <= epoch <= self.epoch
 
     def update_server_load(self, load: ServerLoad, epoch: int) -> None:
         if epoch == self.epoch:
@@ -278,7 +354,9 @@ class Admission(AdmissionBase):
             self._load_received_ms = _now_ms()
 
     def apply_ramp_request(self, request: RampAction) -> None:
-        """Apply an operator's request to the active ramp, if any."""
+        """Apply an operator's request to the active ramp, if any. `RampAction.END` also ends shedding."""
+        if request is RampAction.END:
+            self.shedding.end(_now_ms())
         if self.ramp is not None:
             self.ramp = self.ramp.apply_request(request)
             self._poll()
@@ -291,7 +369,7 @@ class Admission(AdmissionBase):
             if now_s - sampled_s >= SAMPLE_INTERVAL_S:
                 sampled_s = now_s
                 self._sample_baseline()
-            if self._waiters or self.ramp is not None:
+            if self._waiters or self.ramp is not None or self.shedding.classes:
                 self._poll()
                 await schedule.delay(POLL_INTERVAL_S)
                 continue
@@ -322,9 +400,31 @@ class Admission(AdmissionBase):
         now_ms = _now_ms()
         if self.ramp is not None:
             self._advance_ramp(self.ramp, now_ms)
+        if self._is_ramp_timed:
+            self._adjust_extra_slots(now_ms)
+        self.shedding.update(self._policy, now_ms)
         self._admit_waiters()
         for permit, refusal in self.limiter.expire_waiting(now_ms, random.random()):
             _resolve_waiter(self._waiters.pop(permit), build_rejection_error(refusal))
+
+    def _adjust_extra_slots(self, now_ms: float) -> None:
+        """Admit more while transactions that do not end fill the limit. They may be waiting for a queued statement.
+
+        The slots are withdrawn as those end. One remains for the step, because they may be another worker's.
+        """
+        limiter = self.limiter
+        if self.is_server_unavailable() or not limiter.count_eligible(now_ms):
+            self._stalled_since_ms = now_ms
+        is_stalled = now_ms - max(self._stalled_since_ms, limiter.last_completed_ms) >= STALL_MS
+        if not (is_stalled or self._extra_slots):
+            return
+        cutoff_ms = now_ms - limiter.long_running_ms
+        recent = sum(permit.since_ms > cutoff_ms for queue in limiter.queues.values() for permit in queue.short_running)
+        needed = limiter.in_flight - recent + 1
+        if is_stalled or needed < self._extra_slots:
+            self._stalled_since_ms = now_ms
+            self._extra_slots = needed
+            self._set_limit()
 
     def _advance_ramp(self, ramp: Ramp, now_ms: float) -> None:
         waited = self.limiter.queued_total - self._waited_at_step_start + self.limiter.count_eligible(now_ms)
@@ -357,12 +457,12 @@ class Admission(AdmissionBase):
             self._record_ramp_end(ramp, rule, health)
 
     def _record_ramp_end(self, ramp: Ramp, rule: str, health: RampStepHealth | None) -> None:
-        duration_ms = round(_now_ms() - ramp.started_ms)
-        self.record_event(
-            "ramp.ended", rule, {"duration_ms": duration_ms, **(_format_health(health) if health is not None else {})}
-        )
+        detail = {"duration_ms": round(_now_ms() - ramp.started_ms), **self._describe_minimum(ramp)}
+        self.record_event("ramp.ended", rule, {**detail, **(_format_health(health) if health is not None else {})})
 
     def _begin_step(self) -> None:
+        self._extra_slots = 0
+        self._stalled_since_ms = _now_ms()
         self._waited_at_step_start = self.limiter.queued_total
         self._completed_at_step_start = self.limiter.completed
         self.limiter.durations_ms.clear()
@@ -377,7 +477,16 @@ class Admission(AdmissionBase):
         elif self.group.count > 1:
             self.limiter.limit = min(self.limit, self._share)
             self.group.needs_share.set()
+        if self.limit is not None and self.limiter.limit is not None:
+            if (max_limit := self._policy.max_concurrent_statements) is not None:
+                self._extra_slots = min(self._extra_slots, (max_limit - self.limit) // self.group.count)
+            self.limiter.limit += self._extra_slots
         self._admit_waiters()
+
+    def _describe_minimum(self, ramp: Ramp) -> dict[str, JsonValue]:
+        if not ramp.min_duration_ms:
+            return {}
+        return {"min_duration_s": ramp.min_duration_ms // 1000, "failover_epoch": self.failover_epoch}
 
     def _describe_ramp(self, ramp: Ramp) -> dict[str, JsonValue]:
         return {"percent": ramp.percent, "limit": ramp.limit, "baseline": ramp.baseline}
@@ -392,9 +501,10 @@ class Admission(AdmissionBase):
             "waiting": limiter.waiting,
             "recent_waiting": self._pressure.waiting,
             "recent_rejected": self._pressure.rejected,
-            "baseline": ramp.baseline if ramp is not None else self.own_baseline + self.sibling_baseline,
+            "baseline": self._baseline_concurrency,
             "baseline_ms": self._baseline_latency_ms if ramp is not None else self._baseline.latency_ms,
             "ramp": None if ramp is None else self._build_ramp_status(ramp),
+            "shed": self.shedding.status(now_ms),
             "classes": {
                 name: {
                     "in_flight": queue.in_flight,
@@ -416,6 +526,8 @@ class Admission(AdmissionBase):
             "step_ms": round(now_ms - ramp.step_started_ms),
             "since_ms": round(now_ms - ramp.started_ms),
             "window_s": ramp.window_ms // 1000,
+            "min_duration_s": ramp.min_duration_ms // 1000,
+            "extra_slots": self._extra_slots,
             "held": ramp.is_held,
             "server": asdict(self._load),
             "saturation_signals": sorted(ramp.handled_signals),

@@ -2,6 +2,7 @@
 
 A promoted standby has cold caches and receives the whole backlog at once. The limit therefore starts at a fraction of
 the baseline (the normal concurrency) and doubles with each step. It steps back if the server degrades.
+A *timed* ramp has a minimum duration, of which each step below the baseline takes an equal part.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ MIN_CONCURRENCY: Final = 8
 """Lower bound of every concurrency limit."""
 
 STEP_MIN_MS: Final = 1000
+
+STALL_MS: Final = 2000
+"""Time for which statements wait while none completes, before a timed ramp admits some beyond its limit."""
 
 HEALTHY_FACTOR: Final = 2.0
 """Latency up to this multiple of the baseline allows the next step early."""
@@ -80,6 +84,7 @@ class Ramp:
     """Throughput of each step when the ramp last advanced from it."""
     handled_signals: frozenset[str] = frozenset()
     """Load metrics that have already caused a step back. Each does so only once."""
+    min_duration_ms: int = 0
 
     @property
     def percent(self) -> int:
@@ -93,7 +98,17 @@ class Ramp:
     @property
     def step_max_ms(self) -> float:
         """The longest duration of a step that still reaches the baseline within the window."""
-        return self.window_ms / max(1, math.ceil(math.log2(100 / self.start_percent)))
+        return self.window_ms / self.step_count
+
+    @property
+    def step_count(self) -> int:
+        """The number of steps below the baseline."""
+        return max(1, math.ceil(math.log2(100 / self.start_percent)))
+
+    @property
+    def next_step_ms(self) -> float:
+        """The earliest time of the next step that the minimum duration allows."""
+        return self.started_ms + self.min_duration_ms * min(1, (self.step + 1) / self.step_count)
 
     def apply_request(self, request: RampAction) -> Ramp:
         match request:
@@ -131,6 +146,19 @@ def start_ramp(
     return ramp if max_limit is None or ramp.limit < max_limit else None
 
 
+def start_timed_ramp(
+    baseline: int, *, start_percent: int, window_ms: int, min_duration_ms: int, started_ms: float, now_ms: float
+) -> Ramp | None:
+    """Return a timed ramp at the step that is due at ``now_ms``, or None if it is disabled or its time has passed."""
+    elapsed_ms = now_ms - started_ms
+    if start_percent >= 100 or elapsed_ms >= min_duration_ms:
+        return None
+    # A proxy that was idle may have taken over all clients, and must not stay at the lowest limit throughout.
+    baseline = max(baseline, 100 * MIN_CONCURRENCY // start_percent)
+    ramp = Ramp(baseline, start_percent, window_ms, started_ms, step_started_ms=now_ms, min_duration_ms=min_duration_ms)
+    return replace(ramp, step=int(ramp.step_count * elapsed_ms / min_duration_ms))
+
+
 def evaluate_ramp(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: int | None = None) -> RampDecision:
     """Decide the next step of a ramp.
 
@@ -157,6 +185,8 @@ def evaluate_ramp(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: 
         return RampDecision(
             replace(ramp, step=ramp.step - 1, step_started_ms=now_ms, handled_signals=handled), "ramp.saturated"
         )
+    if now_ms < ramp.next_step_ms:
+        return RampDecision(ramp, "ramp.stay")
     if health.is_healthy and not signals:
         return RampDecision(_advance(ramp, now_ms, health, max_limit), "ramp.early")
     if elapsed_ms >= ramp.step_max_ms:
@@ -173,6 +203,8 @@ def _advance(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: int |
         completed_per_s_by_step=(*ramp.completed_per_s_by_step[: ramp.step], health.completed_per_s),
     )
     reaches_max = max_limit is not None and advanced.limit >= max_limit
+    if ramp.min_duration_ms and advanced.percent < 100:
+        return advanced
     return None if reaches_max or (health.queued == 0 and advanced.percent >= 100) else advanced
 
 

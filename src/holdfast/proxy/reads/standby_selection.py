@@ -149,6 +149,11 @@ class PrimaryWalTracker:
         after = itertools.takewhile(lambda sample: sample[0] > mark.sample_number, reversed(self._samples))
         return min((position for _, position in after if position.epoch >= mark.epoch), default=None)
 
+    def is_unflushed(self, position: EpochLsn) -> bool:
+        """Return whether the primary could not yet send ``position`` when it was last sampled."""
+        newest = self.latest
+        return newest is not None and newest.epoch == position.epoch and position.lsn > self._flushed
+
     def is_visible(self, required: EpochLsn, replayed: EpochLsn) -> bool:
         """Return whether a standby at ``replayed`` shows all changes up to ``required``."""
         if required.epoch == replayed.epoch:

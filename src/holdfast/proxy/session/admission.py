@@ -1,4 +1,4 @@
-"""Admission of the statements of a session: throttling, query quarantine and the concurrency limit."""
+"""Admission of the statements of a session: shedding, throttling, query quarantine and the concurrency limit."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import time
 from functools import partial
 
 from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.read_only_transactions import begins_read_only
+from holdfast.core.sql.readonly import is_read_only
+from holdfast.core.sql.script import split_statements
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.core.sql.traffic_class_hint import parse_traffic_class
 from holdfast.proxy.admission.admission import AdmissionFuture
@@ -14,10 +17,15 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
-from holdfast.proxy.session.decisions import Decision, Reject, Wait
+from holdfast.proxy.session.decisions import Decision, Reject, Stall, Wait
+from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.throttling import SessionThrottling, ThrottleHost
 
 _DEADLOCK_FIELD = b"\0C40P01\0"
+_UNSHED_COMMANDS = frozenset(
+    (b"set", b"reset", b"show", b"discard", b"deallocate", b"unlisten", b"close", b"commit", b"rollback")
+)
+"""Drivers and pools send these to maintain a connection. The last two also release a prepared transaction's locks."""
 
 
 class SessionAdmission:
@@ -70,6 +78,26 @@ class SessionAdmission:
         if isinstance(result, m.ErrorReport):
             return self._shed(result)
         return Wait(partial(self.wait_for, result), releases_server=True)
+
+    def decide_shedding(self, request: Request, router: ReadRouter | None) -> Decision:
+        """Reject new work of a class that is being shed. Work that has begun may hold locks, and continues."""
+        session = self._session
+        queue = session.response_queue
+        if session.routed is not None or session.attempt.earlier_loss is not None or queue.is_skipping:
+            return None
+        if queue.head is not None and not queue.in_batch:
+            return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
+        if self._has_locks or request.kind in (m.DESCRIBE, m.CLOSE, m.EXECUTE):  # an Execute follows its Bind
+            return None
+        sql = request.sql
+        if sql is not None and all(statement.head[0] in _UNSHED_COMMANDS for statement in split_statements(sql)):
+            return None
+        # Reads on standbys need the primary now and then, for example to prepare a statement.
+        if router is not None and router.is_served_by_standbys:
+            is_read = is_read_only(sql or b"") or (begins_read_only(sql or b"") and request.kind == m.PARSE)
+            if is_read or router.transaction.is_open:
+                return None
+        return self._shed(session.endpoint.admission.shed(session.permit.traffic_class))
 
     async def wait_for(self, future: AdmissionFuture) -> Reject | None:
         """Wait in the queue of admission control or of a query on probation."""

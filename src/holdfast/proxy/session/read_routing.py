@@ -2,8 +2,8 @@
 
 A read-only batch outside a transaction, or a read-only transaction (`read_only_transaction`), goes to a standby that
 has replayed the session's own writes. The router only chooses the connection; the session attaches to it as to any
-other. A single read waits for a standby only if ``holdfast.wait_for`` names a position. See
-docs/client/read-routing.md.
+other. A single read waits for a standby only if ``holdfast.wait_for`` names a position, or if its traffic class has
+``prefer_standbys``. See docs/client/read-routing.md.
 """
 
 from __future__ import annotations
@@ -57,13 +57,23 @@ _SERVER_SPECIFIC_PARAMETERS: Final = frozenset(("in_hot_standby", "default_trans
 class ReadRouter:
     """Read routing for one session, and the WAL position that its reads require.
 
-    ``route`` applies unless the session sets ``holdfast.route``.
+    ``route`` applies unless the session sets ``holdfast.route``. With ``prefers_standbys``, reads are also routed
+    without ``auto``, but then only to a standby that has replayed the commits of all sessions.
     """
 
-    def __init__(self, session: SessionView, route: ReadRoute, get_throttling: Callable[[], SessionThrottling]) -> None:
+    def __init__(
+        self,
+        session: SessionView,
+        route: ReadRoute,
+        get_throttling: Callable[[], SessionThrottling],
+        *,
+        prefers_standbys: bool = False,
+    ) -> None:
         self._session = session
         self._get_throttling = get_throttling
         self._route = route
+        self._prefers_standbys = prefers_standbys
+        self._has_missed_standbys = False
         self._replicas = session.endpoint.replicas
         self._eligibility_cache = self._replicas.eligibility_cache
         login = session.login
@@ -86,15 +96,16 @@ class ReadRouter:
             return None
         self._end_write()
         self.transaction.close()
+        self._has_missed_standbys = False
         batch = self._batch
         if batch.try_begin(data, self._session.requests.texts) and self._is_read_only(batch):
             text = batch.text
-            is_eligible = self._is_auto and self._may_use_standby(text) and not self._needs_own_server(batch)
+            is_eligible = self._is_enabled and self._may_use_standby(text) and not self._needs_own_server(batch)
             result = self._route_read(text) if is_eligible else None
             if result is None:
                 self._record_primary_read(text)
             return result
-        if not (is_setting_command(data) or (self._is_auto and self.transaction.try_open(data))):
+        if not (is_setting_command(data) or (self._is_enabled and self.transaction.try_open(data))):
             self._may_write = True
         return None
 
@@ -173,6 +184,17 @@ class ReadRouter:
             return self._route is ReadRoute.AUTO
         return (get_proxy_setting(proxy_settings, ROUTE) or self._route.value) == AUTO
 
+    @property
+    def _is_enabled(self) -> bool:
+        if self._is_auto:
+            return True
+        return self._prefers_standbys and not get_proxy_setting(self._session.state.proxy_settings, ROUTE)
+
+    @property
+    def is_served_by_standbys(self) -> bool:
+        """True if the class prefers standbys, unless the current read has waited for one in vain while it was shed."""
+        return self._prefers_standbys and self._is_enabled and not self._has_missed_standbys
+
     def _may_use_standby(self, text: bytes) -> bool:
         """Return whether the statement needs no state of the session's own server and is eligible for a standby."""
         session = self._session
@@ -250,9 +272,13 @@ class ReadRouter:
     def _route_read(self, text: bytes) -> RoutedWork | Wait | None:
         if self._session.endpoint.throttle.may_delay_any and self._get_throttling().must_wait_to_route(text):
             return Wait(partial(self._wait_for_throttle, text))
+        if not self._is_auto:
+            return Wait(partial(self._wait_for_read, text))
         readable, caught_up = self._list_standbys()
         read = self._try_acquire(caught_up, text)
         if read is None:
+            if self._prefers_standbys:
+                return Wait(partial(self._wait_for_read, text))
             if readable and not caught_up and not self._is_token_replayed(readable):
                 return Wait(partial(self._wait_for_token, text))
             self._count_on_primary(readable, caught_up)
@@ -281,6 +307,8 @@ class ReadRouter:
         return read
 
     async def _acquire_for_read(self, standbys: list[ReadReplica], text: bytes) -> RoutedWork | None:
+        if self._prefers_standbys:
+            return await self._wait_for_read(text)
         caught_up = self._select_caught_up(standbys) if self._may_use_standby(text) else []
         read = self._try_acquire(list(filter(self._replicas.contains, caught_up)), text)
         if read is None:
@@ -290,6 +318,47 @@ class ReadRouter:
         if read is None:
             self._record_primary_read(text)
         return read
+
+    async def _wait_for_read(self, text: bytes) -> RoutedWork | None:
+        read = await self._wait_for_preferred(text)
+        if read is not None:
+            read = await self._prepare(read)
+        if read is None:
+            self._record_primary_read(text)
+        return read
+
+    async def _wait_for_preferred(self, text: bytes) -> RoutedWork | None:
+        """Acquire a standby connection for a class that prefers them. ``text`` is empty for a transaction."""
+        replicas = self._replicas
+        admission = self._session.endpoint.admission
+        traffic_class = self._session.permit.traffic_class
+        is_shed = traffic_class in admission.shedding.classes
+        limit_ms = replicas.policy.read_wait_timeout_ms
+        if is_shed:  # the alternative is an error
+            limit_ms = max(limit_ms, admission.queue_timeout_ms(traffic_class))
+        if not self._is_auto:  # the session has not accepted older data than the primary's
+            self._write_mark = replicas.mark_write()
+        flush_deadline_s = time.monotonic() + ProxyTimeouts.standby_transaction_wait_ms / 1000
+        readable, caught_up = self._list_standbys()
+        try:
+            async with asyncio.timeout(limit_ms / 1000):
+                while (is_shed or replicas.may_serve_reads) and self._may_use_standby(text or _ANY_TRANSACTION):
+                    if (work := self._try_acquire(caught_up, text)) is not None:
+                        return work
+                    if readable and not caught_up and self._awaits_flush():
+                        if time.monotonic() > flush_deadline_s:
+                            break  # a primary without commits may not flush for many seconds
+                        replicas.mark_write()
+                    await replicas.wait_for_sample()
+                    readable, caught_up = self._list_standbys()
+        except TimeoutError:
+            self._has_missed_standbys = is_shed
+        self._count_on_primary(readable, caught_up)
+        return None
+
+    def _awaits_flush(self) -> bool:
+        position = self._written_position
+        return self._write_mark is None and position is not None and self._replicas.primary.is_unflushed(position)
 
     async def acquire_for_transaction(self) -> RoutedWork | None:
         """Return a standby connection that has the session's settings, or None if the primary must be used."""
@@ -302,6 +371,8 @@ class ReadRouter:
 
     async def _wait_for_connection(self) -> RoutedWork | None:
         """Acquire a standby connection. Unlike a single read, a transaction is worth a login or a sample."""
+        if self._prefers_standbys:
+            return await self._wait_for_preferred(b"")
         replicas = self._replicas
         readable, caught_up = self._list_standbys()
         needs_token = bool(readable) and not self._is_token_replayed(readable)

@@ -190,7 +190,16 @@ class Session(FastPath):
         is_followed = self.read_router is not None and self.read_router.transaction.is_open
         has_requirement = self._placement is not None and self._placement.has_requirement
         is_guarded = self.sequences.is_guarded
-        return self.is_unblocked() and not (self.is_held or is_followed or has_requirement or is_guarded)
+        return self.is_unblocked() and not (
+            self.is_held or is_followed or has_requirement or is_guarded or self.may_be_shed
+        )
+
+    @property
+    def may_be_shed(self) -> bool:
+        """True if the session's class is being shed, or may have changed meanwhile. Only the general path sheds."""
+        admission = self.endpoint.admission
+        classes = admission.shedding.classes
+        return bool(classes) and (self.traffic_class in classes or self.permit_version != admission.version)
 
     def _is_client_waiting(self) -> bool:
         queue = self.replies.queue
@@ -463,9 +472,9 @@ class Session(FastPath):
             self.record = None
             self.state.previous_prepared = None
 
-    def enable_read_routing(self, route: ReadRoute) -> None:
+    def enable_read_routing(self, route: ReadRoute, *, prefers_standbys: bool = False) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
-        self.read_router = ReadRouter(self, route, self.get_throttling)
+        self.read_router = ReadRouter(self, route, self.get_throttling, prefers_standbys=prefers_standbys)
         self.catalog.require_definitions()
         self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
         if self.socket is not None:
@@ -713,6 +722,9 @@ class Session(FastPath):
             requested_class = self._admission_control.find_requested_class(request)
             if requested_class or self.permit_version != self.endpoint.admission.version:
                 self._renew_permit(requested_class)
+        is_shed = self.permit.traffic_class in self.endpoint.admission.shedding.classes and self._replay is None
+        if is_shed and (decision := self._admission_control.decide_shedding(request, router)):
+            return decision
         may_be_throttled = self.endpoint.throttle.may_delay_any or self._admission_control.throttling is not None
         if may_be_throttled and (decision := self.get_throttling().decide(request)):
             return decision

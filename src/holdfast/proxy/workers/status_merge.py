@@ -53,6 +53,9 @@ _RULES: Final[Mapping[str, _Merge]] = {
     "admission.*.limit": min,
     "admission.write.baseline": max,
     "admission.*.baseline_ms": max,
+    "admission.*.shed.epoch": max,
+    "admission.*.shed.since_ms": min,
+    "admission.*.shed.min_duration_s": max,
     "admission.*.ramp": lambda ramps: min(ramps, key=lambda ramp: ramp["limit"]),
 }
 
