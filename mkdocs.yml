@@ -155,6 +155,7 @@ nav:
       - internals/repairs.md
       - internals/proxy.md
       - internals/overload.md
+      - internals/read-routing.md
       - internals/replication-connections.md
       - internals/archiving.md
       - internals/regions.md
