@@ -132,7 +132,6 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md
-      - concepts/scenarios.md
       - concepts/durability.md
       - concepts/inventory.md
       - concepts/failure-detection.md
@@ -149,6 +148,9 @@ nav:
       - reference/http-routes.md
       - reference/compatibility.md
   - Internals:
+      - internals/architecture.md
+      - internals/scenarios.md
+      - internals/guarantee-tests.md
       - internals/protocol.md
       - internals/background-process.md
       - internals/rejoin.md

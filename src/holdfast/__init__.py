@@ -1,3 +1,3 @@
-"""High availability for PostgreSQL. The packages and their layers are described in docs/concepts/architecture.md."""
+"""High availability for PostgreSQL. docs/internals/architecture.md describes the packages and their layers."""
 
 __version__ = "0.3.0"

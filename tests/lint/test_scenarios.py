@@ -1,4 +1,4 @@
-"""The table in docs/concepts/scenarios.md agrees with the drills, commands, tests and benchmarks that exist."""
+"""The table in docs/internals/scenarios.md agrees with the drills, commands, tests and benchmarks that exist."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.cli import main
 from tests.support.project_files import ROOT, list_test_modules
 from tests.unit.cli.test_remote_coverage import walk
 
-_PAGE = (ROOT / "docs/concepts/scenarios.md").read_text()
+_PAGE = (ROOT / "docs/internals/scenarios.md").read_text()
 _EVIDENCE = {
     cells[0]: cells[3] for row in re.findall(r"^\| ([A-H]\d+ .*)", _PAGE, re.MULTILINE) if (cells := row.split(" | "))
 }
