@@ -162,6 +162,7 @@ nav:
       - internals/archiving.md
       - internals/regions.md
       - internals/procedures.md
+      - internals/migrations.md
       - internals/upgrade-in-place.md
       - internals/first-response.md
       - internals/health-checks.md

@@ -19,7 +19,7 @@ def test_generated_reference_pages_are_current() -> None:
     assert done.returncode == 0, f"run: python tools/reference.py\n{done.stdout}{done.stderr}"
 
 
-@pytest.mark.parametrize("page", ["admin/rejoin.md", "internals/rejoin.md", "internals/guarantee-tests.md"])
+@pytest.mark.parametrize("page", ["internals/rejoin.md", "internals/guarantee-tests.md"])
 def test_every_table_row_cites_existing_tests(page: str) -> None:
     lines = (ROOT / "docs" / page).read_text().splitlines()
     rows = [

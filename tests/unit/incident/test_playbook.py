@@ -227,7 +227,7 @@ def test_step_dependencies_are_consistent() -> None:
 
 
 def test_documentation_lists_every_step() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "admin" / "incidents.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "internals" / "incident-analysis.md").read_text()
     for step in STEPS:
         needs, others = (", ".join(letters) or "–" for letters in (step.depends_on, find_concurrent_steps(step.letter)))
         assert f"| {step.letter} {step.name} | {step.description} | {needs} | {others} | {step.proves} |" in page
