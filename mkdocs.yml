@@ -174,6 +174,7 @@ nav:
       - internals/drills.md
       - internals/benchmarks.md
       - internals/missed-targets.md
+      - internals/development.md
       - internals/formats.md
       - internals/releases.md
       - Decision records: internals/decisions/index.md
