@@ -86,11 +86,16 @@ def find_previous_ref() -> str:
     return _git("log", "-1", "--format=%H^", "--", "tests/lint/released_formats.json").decode().strip()
 
 
-def extract_previous(directory: Path) -> Release:
+def export_previous(directory: Path, *paths: str) -> None:
+    """Write the previous release's files to ``directory``: all, or those of ``paths`` that it has."""
     ref = find_previous_ref()
-    present = _git("ls-tree", "--name-only", ref, "src", "lab/src").decode().split()
+    present = _git("ls-tree", "--name-only", ref, *paths).decode().split()
     with tarfile.open(fileobj=io.BytesIO(_git("archive", ref, *present))) as archive:
         archive.extractall(directory, filter="data")
+
+
+def extract_previous(directory: Path) -> Release:
+    export_previous(directory, "src", "lab/src")
     for path in directory.rglob("sandbox/servers.py"):
         # Development versions started local daemons by aliases, with which they could not re-execute this version.
         path.write_text(re.sub(r'(_build_command\()("agent"|"witness"|"proxy")', r'\1"run", \2', path.read_text()))
