@@ -211,7 +211,7 @@ class _Loss:
         for failure in candidate.failures:
             if failure.kind in (RehearsalKind.START, RehearsalKind.AGREEMENT):
                 yield f"{name} may be promoted, but {failure.message}"
-        cut_off = [standby.name for standby in standbys if standby.fails(RehearsalKind.SERVER, name)]
+        cut_off = [standby.name for standby in standbys if not self._could_follow(standby, name)]
         if cut_off and compute_num_sync(self._snapshot.policy, len(standbys) - len(cut_off)) is None:
             yield f"{', '.join(cut_off)} could not confirm the commits of {name}"
         voting = self._list_voting()
@@ -225,6 +225,11 @@ class _Loss:
                 yield f"the proxy {proxy.name} would not learn of the failover"
             elif proxy.fails(RehearsalKind.SERVER, name) or proxy.fails(RehearsalKind.AGENT, name):
                 yield f"the proxy {proxy.name} could not use {name}"
+
+    def _could_follow(self, standby: Component, candidate: str) -> bool:
+        """Return whether there is evidence that it could. A stopped standby can vote, but may be unable to stream."""
+        report = self._snapshot.reports.get(standby.name)
+        return report is not None and is_receiving(report) and not standby.fails(RehearsalKind.SERVER, candidate)
 
     def _check_client_address(self) -> Iterator[str]:
         proxies = self._list_working(ComponentKind.PROXY)

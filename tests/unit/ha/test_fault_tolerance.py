@@ -92,6 +92,16 @@ def test_cluster_whose_primary_cannot_commit_tolerates_nothing() -> None:
     assert len(assess_voters(snapshot).untolerated) == 3
 
 
+def test_stopped_standby_that_can_vote_does_not_make_the_primary_dispensable(cluster: Cluster) -> None:
+    snapshot, components = cluster.observe()
+    stopped = report(N3, status=ServerStatus.STOPPED, streaming=False, position=at(1, 400))
+    tolerance = assess_tolerance(replace(snapshot, reports={**snapshot.reports, "n3": stopped}), components)
+    assert {loss.name: loss.problems for loss in tolerance.hosts if loss.problems} == {
+        "n1": ("n3 could not confirm the commits of n2",),
+        "n2": ("writes would wait for a synchronous standby",),
+    }
+
+
 def test_dead_etcd_member_is_one_finding_and_prevents_a_failover(cluster: Cluster) -> None:
     for failures in cluster.failures.values():
         failures += [make_failure(RehearsalKind.DCS, "n2"), make_failure(RehearsalKind.DCS_PEER, "n2")]
