@@ -320,6 +320,13 @@ def _get_next_address(bed: Bed) -> str:
     return f"10.77.{namespaces.SUBNETS[bed.region] + 1}.{len(bed.hosts) + 1}"
 
 
+def _write_cluster_file(bed: Bed, hosts: Sequence[Host], declaration: Mapping[str, object]) -> Path:
+    declared = {h.name: {"address": h.address, "kind": "proxy" if h.name in PROXY_HOSTS else "node"} for h in hosts}
+    path = bed.root / "cluster.json"
+    path.write_text(json.dumps({"name": CLUSTER_NAMES[bed.region], "hosts": declared, **declaration}))
+    return path
+
+
 def _run_init(directory: Path, hosts: Sequence[Host], *options: str) -> None:
     command = [*_COMMAND, "init", str(directory), *options]
     for host in hosts:
@@ -336,6 +343,7 @@ async def host_cluster(
     progress: Callable[[str], None],
     nodes: int = 3,
     init_options: Sequence[str] = (),
+    declaration: Mapping[str, object] | None = None,
     install: bool = True,
     parameters: Mapping[str, str] | None = None,
     pooling: Pooling = "session",
@@ -355,6 +363,7 @@ async def host_cluster(
     With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
     nodes. With `home`, the cluster is to become its standby region. `volumes` require `namespaces.enter_namespace`.
     `with_vip` gives the proxies a virtual address, which a host other than the primary holds at first.
+    `declaration` has further keys of a cluster file, which then replaces the options of ``holdfast init``.
     For `with_cpu_groups`, see `Bed.enable_cpu_groups`, and for `bin_dirs`, `open_bed`.
     """
     async with contextlib.AsyncExitStack() as stack:
@@ -374,7 +383,11 @@ async def host_cluster(
         names = [f"n{number + 1}" for number in range(nodes)]
         if separate_proxies:
             names += PROXY_HOSTS
-        _run_init(directory, create_hosts(names), *options)
+        if declaration is None:
+            _run_init(directory, create_hosts(names), *options)
+        else:
+            assert len(options) == 1, "put the options into the declaration"
+            _run_init(directory, [], f"--file={_write_cluster_file(bed, create_hosts(names), declaration)}")
         cluster = HostCluster(bed, directory, parameters or {}, pooling, home)
         stack.push_async_callback(cluster.close)
         cluster.proxy_workers = proxy_workers

@@ -21,6 +21,7 @@ class VolumeKind(StrEnum):
     """Backing of a volume."""
 
     FREEZABLE = "ext4 on a loop device"
+    BTRFS = "btrfs on a loop device"
     SMALL = "a sized tmpfs"
 
 
@@ -67,7 +68,10 @@ def _mount_file_system(volume: Volume, mount_point: Path) -> None:
     image = mount_point.with_name(f"{mount_point.name}.img")
     with image.open("wb") as file:
         file.truncate(volume.size_mb << 20)
-    _run("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,nodiscard", str(image))
+    if volume.kind is VolumeKind.BTRFS:
+        _run("mkfs.btrfs", "-q", str(image))
+    else:
+        _run("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,nodiscard", str(image))
     _run("mount", "-o", "loop", str(image), str(mount_point))
     shutil.rmtree(mount_point / "lost+found", ignore_errors=True)
 
