@@ -225,6 +225,10 @@ class ActionExecutor(Coordinator):
         """Return True if no capture is due; otherwise start one. The node can still join elections meanwhile."""
         if not self._capture.is_due(trigger, o):
             return True
+        if self._capture.is_snapshot_due(o):
+            self._capture.start_snapshot(o, rule)
+        if self._capture.waits_for_snapshot(o, rule):
+            return False
         if self._capture.delays_clients(o):
             await self.cancel_job()
         self._start_job(
@@ -275,6 +279,10 @@ class ActionExecutor(Coordinator):
         return incarnation
 
     async def _start(self, action: a.StartPostgres, rule: str, o: Observation) -> bool:
+        if self._capture.is_snapshot_due(o) and await self._server.is_crashed_primary():
+            self._capture.start_snapshot(o, rule)
+        if self._capture.waits_for_snapshot(o, rule):
+            return False
         follows = action.standby and o.leader_or_candidate != o.member
         if follows and self._capture.is_due(CaptureTrigger.START, o) and await self._server.is_crashed_primary():
             await self._ensure_captured(action, CaptureTrigger.START, rule, o)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from holdfast.backup.archived_wal import ArchivedWal, StageCallback, open_archived_wal, read_archive
@@ -19,12 +20,13 @@ from holdfast.incident.forensics.capture.repository import FILES_DIR, decrypt_ca
 from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.layout import read_system_identifier
-from holdfast.postgres.volumes import list_entries
-from holdfast.postgres.wal.control_file import ControlFile, read_control
+from holdfast.postgres.layout import InstanceLayout, read_system_identifier
+from holdfast.postgres.process import Postmaster
+from holdfast.postgres.snapshots import require_self_contained
+from holdfast.postgres.wal.control_file import ControlFile, WalEndFinder, read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_segment_number
 from holdfast.system.account import OsUser
-from holdfast.system.file_status import path_exists
+from holdfast.system.file_status import find_paths, path_exists
 from holdfast.system.threads import run_in_thread
 
 _SETTINGS = {"default_transaction_read_only": "on"}
@@ -35,6 +37,43 @@ _DIRECTORIES = (
     "pg_subtrans", "pg_tblspc", "pg_twophase", "pg_wal",
 )  # fmt: skip
 """Directories that a server needs, and that a capture lacks if they are empty or their content is temporary."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavedNode:
+    """The data directory in a capture or in a volume snapshot, which is only read."""
+
+    data_dir: Path
+    end_of_wal: WalPosition
+    has_data_files: bool
+
+
+def describe_capture(capture: CaptureManifest, data_dir: Path) -> SavedNode:
+    """Return the node in an unpacked capture. Raises `BackupError`."""
+    if capture.end_of_wal is None:
+        raise BackupError(f"the capture of {capture.node} does not record its end of WAL, so it cannot be replayed")
+    return SavedNode(data_dir, capture.end_of_wal, has_data_files(capture))
+
+
+async def inspect_snapshot(data_dir: Path, installation: Installation) -> SavedNode:
+    """Return the node in a snapshot, unless a server on its copy could reach live files. Raises `HoldfastError`."""
+    data_dir = await run_in_thread(data_dir.resolve)
+    if read_system_identifier(data_dir) is None:
+        raise ConfigurationError(
+            f"{data_dir} is not a readable data directory: name the one inside the snapshot, and run as its owner"
+        )
+    if (postmaster := Postmaster.find(data_dir, asyncio.Event())) is not None:
+        postmaster.stop_watching()
+        raise ConfigurationError(f"a server is running in {data_dir}: name the data directory inside a snapshot")
+    layout = InstanceLayout(data_dir, data_dir, None)
+    try:
+        if not layout.is_complete() or path_exists(data_dir / "backup_label"):
+            raise BackupError(f"{data_dir} was saved during a rewind, a clone or a restore: use an earlier snapshot")
+        await run_in_thread(require_self_contained, data_dir)
+        end = await WalEndFinder(installation, data_dir, None, syncs=False).find_end()
+    except OSError as error:
+        raise BackupError(f"could not read the snapshot: {error}") from error
+    return SavedNode(data_dir, end, has_data_files=True)
 
 
 def has_data_files(capture: CaptureManifest) -> bool:
@@ -60,20 +99,19 @@ def unpack_capture(directory: Path, identity_file: Path | None, work_dir: Path) 
 
 @asynccontextmanager
 async def start_captured_node(
-    capture: CaptureManifest,
-    source: Path,
+    node: SavedNode,
     repository: Repository | None,
     installation: Installation,
     user: OsUser | None,
     work_dir: Path,
     progress: StageCallback,
 ) -> AsyncIterator[IsolatedServer]:
-    """Yield a server that has replayed all WAL of the capture whose data directory is ``source``, which is only read.
+    """Yield a server that has replayed all WAL of ``node``, and that cannot connect to another server.
 
     ``repository`` supplies the backup and the WAL that the capture lacks. Raises `HoldfastError`.
     """
-    if (end := capture.end_of_wal) is None:
-        raise BackupError(f"the capture of {capture.node} does not record its end of WAL, so it cannot be replayed")
+    source = node.data_dir
+    end = node.end_of_wal
     if repository is not None and repository.record.cluster.system_identifier != read_system_identifier(source):
         raise ConfigurationError(
             f"the capture does not belong to {repository.store.url}: correct --from or --cluster-id"
@@ -90,7 +128,8 @@ async def start_captured_node(
         open_isolated_server(installation, user, work_dir) as server,
         open_archived_wal(archive, fetch, installation, server.work_dir / "wal") as wal,
     ):
-        if has_data_files(capture):
+        server.may_connect = False
+        if node.has_data_files:
             await _recover_data_files(source, server, wal, control, end.lsn, progress)
         elif repository is None:
             raise ConfigurationError(
@@ -113,7 +152,7 @@ async def _merge_archives(
     history_file = wal_dir / format_history_name(end.timeline)
     history = CommittedHistory(end.timeline, history_file.read_text() if path_exists(history_file) else "")
     archive = Archive(history, segment_bytes, frozenset(), ()) if repository is None else await read_archive(repository)
-    names = archive.segments | {path.name for path in list_entries(wal_dir) if not path.suffix}
+    names = archive.segments | {path.name for path in find_paths(wal_dir, 24 * "[0-9A-F]")}
     segments = frozenset(name for name in names if parse_segment_number(name, segment_bytes) * segment_bytes < end.lsn)
     backups = tuple(backup for backup in archive.backups if backup.stop_lsn <= end.lsn)
     return replace(archive, history=history, segments=segments, backups=backups, mark=None)
@@ -128,13 +167,13 @@ async def _recover_data_files(
     numbers = range(control.redo // size, (end_lsn - 1) // size + 1)
     if missing := [wal.archive.get_segment_name(number) for number in numbers if number not in wal.archive.numbers]:
         raise BackupError(f"WAL segment {missing[0]} is not in the capture: name a repository that has it with --from")
-    progress("Copying the capture", 0)
+    progress("Copying the files", 0)
     data_dir.mkdir(0o700)
     await copy_tree(source, data_dir, _EXCLUDED)
     for name in _DIRECTORIES:
         (data_dir / name).mkdir(0o700, parents=True, exist_ok=True)
     for number in numbers:
-        progress("Copying the capture", (number - numbers[0]) / len(numbers))
+        progress("Copying the files", (number - numbers[0]) / len(numbers))
         (await wal.get(number)).rename(data_dir / "pg_wal" / wal.archive.get_segment_name(number))
     if wal.archive.history.text:
         (data_dir / "pg_wal" / format_history_name(wal.archive.history.timeline)).write_text(wal.archive.history.text)

@@ -19,7 +19,7 @@ _SUMMARIES = {
     "Set up": {
         "init": "Write the configuration for a cluster on real hosts.",
         "adopt": "Take over a running cluster, or import another server.",
-        "run": "Run an agent, a witness, a proxy or the virtual address.",
+        "run": "Run an agent, a witness, a proxy or a supporting program.",
     },
     "Observe": {
         "status": "Show the nodes, the logical slots or the error budget.",
@@ -93,6 +93,8 @@ _COMMANDS = {
     "restore rescue": ".rescue:rescue",
     "resume": ".policy:resume",
     "run agent": ".daemons:agent",
+    "run btrfs-snapshot": ".snapshot:btrfs_snapshot",
+    "run helper": ".daemons:helper",
     "run proxy": ".daemons:proxy",
     "run vip": ".daemons:vip",
     "run witness": ".daemons:witness",

@@ -1,4 +1,4 @@
-"""Commands that run the daemons: ``agent``, ``witness``, ``proxy`` and ``vip``."""
+"""Commands that run the daemons: ``agent``, ``witness``, ``proxy``, ``vip`` and ``helper``."""
 
 from __future__ import annotations
 
@@ -224,3 +224,18 @@ def vip(config: Path, check: bool) -> None:
     memory.finish_imports()
     with contextlib.suppress(TerminatedError):
         run_async(run_vip(partial(_load_settings, config, VipSettings)))
+
+
+@click.command()
+@_config_option
+def helper(config: Path) -> None:
+    """Run the service that sets the firewall and grows volumes for the agent.
+
+    It runs as root, and does only what its file permits. `holdfast init` writes that from the key `hooks`.
+    """
+    _configure_logs()
+    from holdfast.deploy.helper import HelperSettings, run_helper
+
+    memory.finish_imports()
+    with contextlib.suppress(TerminatedError):
+        run_async(run_helper(partial(_load_settings, config, HelperSettings)))

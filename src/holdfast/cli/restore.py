@@ -62,6 +62,7 @@ class _Options:
     label: str | None
     tablespace_dir: Path | None
     capture: Path | None
+    snapshot: Path | None
     identity: Path | None
     work_dir: Path | None
     dry_run: bool
@@ -106,6 +107,7 @@ class _Options:
 @local_option("--nodes", type=int, default=3, show_default=True, help="Nodes of a new local cluster.")
 @local_option("--tls", is_flag=True, help="Use verified TLS on every link of a new local cluster.")
 @click.option("--capture", type=_DIRECTORY, help="Start this capture as an isolated server.")
+@click.option("--snapshot", type=_DIRECTORY, help="Likewise for this data directory in a volume snapshot.")
 @click.option("--work-dir", type=_DIRECTORY, help="Directory for that server's files.  [default: $TMPDIR]")
 @click.option("--identity", type=_FILE, help="File with the age private key of an encrypted capture.")
 @click.option("--dry-run", is_flag=True, help="Check the repository and the destination, and show the plan.")
@@ -131,17 +133,20 @@ def restore(
     configure_quiet_logs()
     options = _Options(**values)
     target = _parse_target(to_time, to_lsn, to_xid, before_xid, to_name)
-    if options.capture is not None:
+    if options.snapshot is not None and any((options.capture, options.source, options.config, options.identity)):
+        raise click.UsageError("--snapshot needs no other source: omit --capture, --from, --config and --identity.")
+    if (saved_dir := options.capture or options.snapshot) is not None:
+        kind = "capture" if options.capture else "snapshot"
         if target != RestoreTarget() or options.dry_run or options.label:
             raise click.UsageError(
-                "--capture replays all of the capture's WAL: omit the target, --backup and --dry-run."
+                f"--{kind} replays all of the {kind}'s WAL: omit the target, --backup and --dry-run."
             )
         if options.directory is not None:
-            raise click.UsageError("--capture creates no cluster: use --work-dir instead of --dir.")
-        run_async(_serve_capture(options, options.capture))
+            raise click.UsageError(f"--{kind} creates no cluster: use --work-dir instead of --dir.")
+        run_async(_serve_saved_node(options, saved_dir, kind))
         return
     if options.work_dir is not None:
-        raise click.UsageError("--work-dir applies only to --capture.")
+        raise click.UsageError("--work-dir applies only to --capture and --snapshot.")
     if (options.directory is None) == (options.config is None):
         alternative = "either --dir for a local cluster, or " if has_local_clusters() else ""
         raise click.UsageError(f"Name the destination: {alternative}--config for this host.")
@@ -310,31 +315,35 @@ async def _open_source(options: _Options, work_dir: Path, time_ms: float | None 
         return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
 
 
-async def _serve_capture(options: _Options, directory: Path) -> None:
-    from holdfast.backup.captured_node import start_captured_node, unpack_capture
+async def _serve_saved_node(options: _Options, directory: Path, kind: str) -> None:
+    from holdfast.backup.captured_node import describe_capture, inspect_snapshot, start_captured_node, unpack_capture
     from holdfast.postgres.layout import InstanceLayout
     from holdfast.system.account import resolve_os_user
     from holdfast.system.threads import run_in_thread
 
     with make_scratch_dir(options.work_dir) as scratch_dir:
-        capture, source = await run_in_thread(unpack_capture, directory, options.identity, scratch_dir)
+        capture = None
+        source = directory
+        if options.capture is not None:
+            capture, source = await run_in_thread(unpack_capture, directory, options.identity, scratch_dir)
         repository = await _open_source(options, scratch_dir) if options.source or options.config else None
         installation = _find_installation(None, scratch_dir, InstanceLayout(source, source, None).read_major_version())
+        node = describe_capture(capture, source) if capture else await inspect_snapshot(source, installation)
         bars = ProgressBars(hidden=options.as_json)
         user = resolve_os_user(None)
-        arguments = capture, source, repository, installation, user, scratch_dir / "server", _adapt_bars(bars)
+        arguments = node, repository, installation, user, scratch_dir / "server", _adapt_bars(bars)
         async with start_captured_node(*arguments) as server:
             bars.finish()
             dsn = server.build_dsn()
-            end_lsn = capture.end_of_wal and str(capture.end_of_wal.lsn)
+            end_lsn = str(node.end_of_wal.lsn)
             if options.as_json:
-                click.echo(
-                    json.dumps({"node": capture.node, "epoch": capture.epoch, "end_of_wal": end_lsn, "dsn": dsn})
-                )
+                origin = {"node": capture.node, "epoch": capture.epoch} if capture else {}
+                click.echo(json.dumps({**origin, "end_of_wal": end_lsn, "dsn": dsn}))
             else:
-                echo(f"The server has the state of {capture.node} at its end of WAL, {end_lsn}. Connect with:")
+                name = capture.node if capture else "the snapshot"
+                echo(f"The server has the state of {name} at its end of WAL, {end_lsn}. Connect with:")
                 echo(f"  psql {shlex.quote(dsn)}", wrap=False)
-                echo("Press Ctrl-C to stop the server and remove its files. The capture is not changed.")
+                echo(f"Press Ctrl-C to stop the server and remove its files. The {kind} is not changed.")
             assert server.postmaster is not None
             await server.postmaster.exited.wait()
             server.require_alive()

@@ -426,6 +426,7 @@ _FAILOVER_TEMPLATES = {
     "throttle.ended": "found that {subject} no longer needs throttling",
     "response.started": "began the automatic action {action}: {message}",
     "response.ended": "ended the automatic action {action}",
+    "response.grown": "grew the volume {volume} to {size}",
     "response.stopped": "stopped a statement of {session}",
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
@@ -460,6 +461,7 @@ _FAILOVER_TEMPLATES = {
     "capture.failed": "could not take a capture: {reason}",
     "capture.sent": "uploaded its capture to {target}: {files} files in {duration_ms} ms",
     "capture.upload_failed": "could not upload its capture to {target} and will retry: {reason}",
+    "snapshot.removed": "removed the snapshot {snapshot}, because {reason}",
     "snapshot.done": "ran the volume snapshot command: {outcome}",
     "durability.weakened": "found weakened durability: {reason}",
     "wal.analysis_failed": "could not analyze its divergent WAL: {reason}",

@@ -185,6 +185,17 @@ class CaptureEvidence:
 
 
 @dataclass(frozen=True, slots=True)
+class SnapshotEvidence:
+    """Output of the command that took the old primary's volume snapshot."""
+
+    outcome: str
+
+    @property
+    def message(self) -> str:
+        return f"volume snapshot: {self.outcome}"
+
+
+@dataclass(frozen=True, slots=True)
 class VerificationEvidence:
     """Extent of the data loss. ``compared`` holds the results of any consistency checks."""
 
@@ -240,6 +251,7 @@ StepEvidence = (
     | IsolationEvidence
     | LoadShedEvidence
     | CaptureEvidence
+    | SnapshotEvidence
     | VerificationEvidence
     | RampEvidence
     | ReportEvidence
@@ -452,6 +464,12 @@ def _evaluate_capture(
         missing = str(detail.get("missing") or "")
         evidence = CaptureEvidence(directory, _get_int_detail(last, "files"), _get_int_detail(last, "bytes"), missing)
         return StepStatus(step, StepState.DONE, began_ms, ended_ms, evidence)
+    for event in context.find_events("snapshot.done", source=history.old_primary):
+        if event.detail.get("ok"):
+            ended_ms = context.get_offset_ms(event)
+            began_ms = ended_ms - _get_int_detail(event, "duration_ms")
+            snapshot = SnapshotEvidence(str(event.detail.get("outcome")))
+            return StepStatus(step, StepState.DONE, began_ms, ended_ms, snapshot)
     if history.rejoined_ms is not None:
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.REJOINED_WITHOUT_CAPTURE)
     if history.old_primary is None or history.new_primary == history.old_primary:

@@ -81,6 +81,7 @@ class IsolatedServer:
         hba_file = self.work_dir / "hba.conf"
         write_atomically(hba_file, "local all all trust\n", self.user)
         own = {"data_directory": self.data_dir, "hba_file": hba_file, "cluster_name": f"holdfast_{self._purpose}"}
+        own["external_pid_file"] = self.work_dir / "external.pid"  # the copied setting names the live server's file
         address = {"unix_socket_directories": self.socket_dir, "port": self.port}
         # Prefetching reads WAL ahead of replay, and so asks for segments that replay may never need.
         by_version = {"recovery_prefetch": "off"}

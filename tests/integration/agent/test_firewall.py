@@ -104,7 +104,7 @@ def test_missing_cap_net_admin_is_reported() -> None:
         pytest.skip("there is no nft or no setpriv on this machine")
     tried = [*unprivileged, sys.executable, "-c", program]
     done = subprocess.run(tried, env=ENVIRONMENT, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert "the agent lacks CAP_NET_ADMIN: grant it (AmbientCapabilities=CAP_NET_ADMIN" in done.stderr
+    assert "the agent has neither holdfast-helper nor CAP_NET_ADMIN" in done.stderr
 
 
 @pytest.mark.parametrize("address", ["hostname", "10.0.0.0/33", "10.0.0.1; drop"])

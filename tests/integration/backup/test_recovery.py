@@ -6,6 +6,7 @@ import asyncio
 import json
 import shutil
 import signal
+import subprocess
 import threading
 import time
 from dataclasses import replace
@@ -33,6 +34,7 @@ from tests.support.backup.plain import list_files
 from tests.support.backup.source import Source, ignore, start_restore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
+from tests.support.volumes import private_mounts
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
@@ -193,6 +195,29 @@ async def test_capture_starts_with_its_unarchived_commits_and_stays_unchanged(
         assert await process.wait() == EXIT_INTERRUPTED
     assert verify_capture(capture)[1] == []
     assert list(lab.root.glob("holdfast-scratch-*")) == []
+
+
+@pytest.mark.extended
+async def test_read_only_snapshot_starts_without_touching_the_files_that_it_names(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.insert(1)
+    await source.server.stop("immediate", 60_000)
+    layout = source.server.instance.layout
+    pid_file = layout.agent_dir / "external.pid"
+    with (layout.data_dir / "postgresql.auto.conf").open("a") as file:
+        file.write(f"external_pid_file = '{pid_file}'\n")
+    snapshot = lab.root / "snapshot"
+    arguments = "--snapshot", snapshot, "--work-dir", lab.root, "--json"
+    with private_mounts():
+        subprocess.run(["mount", "--mkdir", "--bind", "-r", layout.data_dir, snapshot], check=True)  # noqa: ASYNC221
+        async with start_restore(lab, *arguments) as process:
+            assert process.stdout is not None
+            dsn = json.loads(await process.stdout.readline())["dsn"]
+            assert await probes.fetch(dsn, "SELECT n FROM t") == [(1,)]
+            assert not pid_file.exists()
+        (layout.data_dir / "pg_tblspc/16384").symlink_to(layout.agent_dir)
+        async with start_restore(lab, *arguments) as process:
+            assert await process.wait() == 2
 
 
 @pytest.mark.extended

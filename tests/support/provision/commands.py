@@ -116,7 +116,15 @@ RESCUE = (
 REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST, *BACKUP, *RESCUE)
 
 LOCAL = {
-    "runs a process on its own host": ("run agent", "run proxy", "run vip", "run witness", "cluster dcs member"),
+    "runs a process on its own host": (
+        "run agent",
+        "run btrfs-snapshot",
+        "run helper",
+        "run proxy",
+        "run vip",
+        "run witness",
+        "cluster dcs member",
+    ),
     "changes the data directory on its own host": ("cluster release", "restore"),
     "manages a cluster on one machine": ("up", "down", "demo", "lab drill history", "lab drill list", "lab drill run"),
     "needs no cluster": (

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from holdfast.cli import main, walk_commands
 from tests.support.cli.runner import holdfast
 
-DAEMONS = {"run agent", "cluster dcs member", "run proxy", "run vip", "run witness"}
+DAEMONS = {"run agent", "cluster dcs member", "run helper", "run proxy", "run vip", "run witness"}
 COMMANDS = {name: command for name, command in walk_commands() if not isinstance(command, click.Group)}
 
 

@@ -13,6 +13,7 @@ _needs_sudo: "{{ _user.stdout != '0' }}"
 
 _debian_packages: >-
   {{ ([holdfast_postgresql_package | default('postgresql')] + holdfast_node_packages | default([])
+      + (['nftables'] if _cluster.hooks.firewall else []) + (['btrfs-progs'] if _cluster.hooks.snapshot else [])
       if 'agent' in _host.services else [])
      + (['iproute2', 'keepalived', 'nftables'] if 'vip' in _host.services else []) }}
 

@@ -6,75 +6,109 @@ import os
 import shutil
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
 
 from holdfast.core.config.settings import NodeSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.validation import Section
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.system import helper_client
 from holdfast.system.commands import run_command
+from holdfast.system.file_status import path_exists
 
 _CAP_NET_ADMIN = 1 << 12
 """See capabilities(7)."""
 _FALLBACK_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 """Directories searched for ``nft`` in addition to PATH."""
+# The ipaddress module also accepts a scope, whose text could contain further commands.
+_Address = Annotated[str, Field(pattern=r"^[0-9a-f.:/]+$")]
+
+
+class FirewallRules(Section):
+    """The traffic that a table rejects: that to ``port``, and to ``host`` if the server has only that address."""
+
+    port: int
+    host: _Address | None
+    investigator_addresses: tuple[_Address, ...]
 
 
 class Firewall:
-    """One node's table. It affects incoming traffic to PostgreSQL's port, and to its address if it has one only."""
+    """One node's table. An agent without CAP_NET_ADMIN, which PostgreSQL would inherit, asks the helper service."""
 
     name = "nftables"
 
     def __init__(self, settings: NodeSettings) -> None:
         isolation = settings.isolation
-        postgres = settings.postgres
-        self._table = f"inet holdfast_{settings.cluster.name.replace('-', '_')}_{settings.node.name}"
-        addresses = postgres.bound_addresses
-        self._host = _parse_address(addresses[0]) if len(addresses) == 1 else None
-        self._port = postgres.port
-        self._investigator_addresses = isolation.investigator_addresses
+        self._table = name_table(settings.cluster.name, settings.node.name)
+        addresses = settings.postgres.bound_addresses
+        host = _parse_address(addresses[0]) if len(addresses) == 1 else None
+        self._rules = FirewallRules.model_construct(  # only the helper distrusts these settings
+            port=settings.postgres.port,
+            host=None if host is None else str(host),
+            investigator_addresses=isolation.investigator_addresses,
+        )
         self._timeout_s = isolation.command_timeout_s
-        self._kill_ms = settings.timeouts.kill_timeout_ms
 
     def check(self) -> None:
-        """Raise ConfigurationError if the agent cannot use nftables."""
+        """Raise ConfigurationError if the agent cannot use nftables. The helper service need not be running."""
         if _find_nft() is None:
             raise ConfigurationError(
                 "isolation.nftables is true, but `nft` was not found: install nftables, or set it to false"
             )
-        if not has_net_admin_capability():
+        if not has_net_admin_capability() and not path_exists(helper_client.CONFIG_FILE):
             raise ConfigurationError(
-                "isolation.nftables is true, but the agent lacks CAP_NET_ADMIN: grant it "
-                "(AmbientCapabilities=CAP_NET_ADMIN in its systemd unit), or set it to false"
+                "isolation.nftables is true, but the agent has neither holdfast-helper nor CAP_NET_ADMIN: "
+                "set hooks.firewall in the cluster file instead, as in `holdfast manual admin/isolation`"
             )
 
     async def enable(self) -> None:
         """Install the table, which also resets established connections. Idempotent; raises HostEnvironmentError."""
-        await self._run_nft(self.build_rules())
+        await self._apply(self._rules)
 
     async def disable(self) -> None:
         """Remove the table. Idempotent; raises HostEnvironmentError."""
         if _find_nft() is not None:
-            await self._run_nft(f"add table {self._table}; delete table {self._table}")
+            await self._apply(None)
 
     def build_rules(self) -> str:
         """Return the ``nft`` commands that replace the table atomically."""
-        lines = [
-            f"{_format_address_match('saddr', network)} tcp dport {self._port} accept"
-            for network in self._investigator_addresses
-        ]
-        destination = f"{_format_address_match('daddr', str(self._host))} " if self._host is not None else ""
-        lines.append(f"{destination}tcp dport {self._port} reject with tcp reset")
-        chain = "type filter hook input priority -10; policy accept; "
-        return (
-            f"add table {self._table}; delete table {self._table}; "
-            f"table {self._table} {{ chain input {{ {chain}{'; '.join(lines)}; }}; }}"
-        )
+        return _build_commands(self._table, self._rules)
 
-    async def _run_nft(self, rules: str) -> None:
-        program = _find_nft()
-        if program is None:
-            raise HostEnvironmentError("isolation.nftables: `nft` was not found: install nftables")
-        outcome = await run_command([program, rules], {}, self._timeout_s, self._kill_ms)
-        if not outcome.ok:
-            raise HostEnvironmentError(f"isolation.nftables: nft {outcome.message}")
+    async def _apply(self, rules: FirewallRules | None) -> None:
+        if has_net_admin_capability():
+            await replace_table(self._table, rules, self._timeout_s)
+        else:
+            await helper_client.ask_helper({"firewall": rules.model_dump() if rules else None}, self._timeout_s)
+
+
+def name_table(cluster: str, node: str) -> str:
+    return f"inet holdfast_{cluster.replace('-', '_')}_{node}"
+
+
+async def replace_table(table: str, rules: FirewallRules | None, timeout_s: float) -> None:
+    """Replace a table, or remove it if ``rules`` is None. Raises HostEnvironmentError."""
+    program = _find_nft()
+    if program is None:
+        raise HostEnvironmentError("isolation.nftables: `nft` was not found: install nftables")
+    outcome = await run_command([program, _build_commands(table, rules)], {}, timeout_s, Timeouts.kill_timeout_ms)
+    if not outcome.ok:
+        raise HostEnvironmentError(f"isolation.nftables: nft {outcome.message}")
+
+
+def _build_commands(table: str, rules: FirewallRules | None) -> str:
+    removal = f"add table {table}; delete table {table}"
+    if rules is None:
+        return removal
+    lines = [
+        f"{_format_address_match('saddr', network)} tcp dport {rules.port} accept"
+        for network in rules.investigator_addresses
+    ]
+    destination = f"{_format_address_match('daddr', rules.host)} " if rules.host is not None else ""
+    lines.append(f"{destination}tcp dport {rules.port} reject with tcp reset")
+    chain = "type filter hook input priority -10; policy accept; "
+    return f"{removal}; table {table} {{ chain input {{ {chain}{'; '.join(lines)}; }}; }}"
 
 
 def has_net_admin_capability() -> bool:

@@ -150,6 +150,7 @@ def _normalize(document: dict[str, Any], directory: Path) -> dict[str, Any]:
             _resolve_paths(role, directory, "password_file")
     _resolve_paths(sections, directory, "superuser_password_file", "standby_of", "vip_hook")
     _resolve_paths(sections.get("backup"), directory, "s3_key_file", "s3_ca_file")
+    _resolve_paths(sections.get("hooks"), directory, "grow_script")
     _resolve_paths(sections.get("certificates"), directory, "directory")
     return sections
 

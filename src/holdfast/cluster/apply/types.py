@@ -31,6 +31,7 @@ def _validate_role_name(name: str) -> str:
 
 Name = Annotated[str, AfterValidator(_validate_name)]
 RoleName = Annotated[Name, AfterValidator(_validate_role_name)]
+MountPoint = Annotated[str, Field(pattern=r"^(/[A-Za-z0-9_][A-Za-z0-9_.-]*)+$")]
 HostKind = Literal["node", "witness", "proxy"]
 RoleFlag = Literal["login", "inherit", "createdb", "createrole", "replication", "bypassrls"]
 ROLE_FLAGS: Final[tuple[RoleFlag, ...]] = get_args(RoleFlag)
@@ -110,6 +111,26 @@ class DeclaredCertificates(DynamicSettings):
     """The validity of those from the private CA. A change renews them all."""
 
 
+class DeclaredVolume(DynamicSettings):
+    """A volume that grows."""
+
+    ceiling_gib: int = Field(ge=1, le=2**30)
+    """The largest size of its device."""
+
+
+class DeclaredHooks(DynamicSettings):
+    """The actions that every node takes on its host."""
+
+    snapshot: Literal["btrfs"] | None = None
+    """The kind of volume snapshot that precedes the repair of a node."""
+    firewall: bool = False
+    """True to block PostgreSQL's port on a former primary with nftables."""
+    grow_volumes: dict[MountPoint, DeclaredVolume] = Field({})
+    """The volumes that grow when they are 80 % full, by mount point."""
+    grow_script: Path | None = None
+    """The script that root runs for that; by default, one for loop devices. It is copied to the nodes."""
+
+
 class DeclaredSetup(DynamicSettings):
     """The part of a file that ``holdfast init`` turns into the files of the hosts."""
 
@@ -123,6 +144,7 @@ class DeclaredSetup(DynamicSettings):
     """A script that moves the address in a provider's network. It is copied to the hosts."""
     backup: DeclaredBackup | None = None
     certificates: DeclaredCertificates = DeclaredCertificates()
+    hooks: DeclaredHooks = DeclaredHooks()
     initdb_options: InitdbOptions | None = None
     listen_all: bool | None = None
     """True to listen on all addresses, instead of the host's address and 127.0.0.1."""

@@ -349,8 +349,8 @@ class IsolationSettings(Section):
     investigator_addresses: tuple[str, ...] = ()
     """Addresses and networks from which the investigator may connect."""
     nftables: bool = False
-    """Also block PostgreSQL's port with nftables once the node has left the quorum. Requires `nft` and
-    CAP_NET_ADMIN."""
+    """Also block PostgreSQL's port with nftables once the node has left the quorum. Requires `nft`, and
+    holdfast-helper.service or CAP_NET_ADMIN."""
     command: tuple[str, ...] = ()
     """Command that isolates a failed node externally (a security group) and lifts the isolation. The primary's agent
     runs it."""
@@ -402,7 +402,7 @@ class CaptureSettings(Section):
     s3_ca_file: Path | None = None
     """CA certificate for an https endpoint."""
     snapshot_command: tuple[str, ...] = ()
-    """Command that takes a volume snapshot before any file is copied."""
+    """Command that takes a volume snapshot before crash recovery of a primary, a rewind or a clone."""
     snapshot_timeout_s: float = Field(60.0, gt=0, le=3600)
     """Time after which the command and its children are killed."""
 
@@ -525,7 +525,7 @@ class WebhookSettings(Section):
 
 
 class HookSettings(Section):
-    """``[hooks]``: notifications of this node's role changes."""
+    """``[hooks]``: notifications of this node's role changes, and the growth of its volumes."""
 
     on_role_change: tuple[str, ...] = ()
     """Command to run when the node's role changes, and for the first role after the agent starts."""
@@ -537,6 +537,8 @@ class HookSettings(Section):
     """Number of attempts to obtain a 2xx response, and of runs of a command that times out."""
     retry_delay_s: float = Field(1.0, gt=0, le=600)
     """Delay after the first failed request; doubled each time."""
+    grow_volumes: tuple[Path, ...] = ()
+    """Mount points that holdfast-helper.service is asked to grow when they are 80 % full."""
 
 
 class NodeSettings(ProcessSettings):

@@ -413,6 +413,8 @@ class Timeouts(Section):
     """Time for a diagnostic snapshot of a failing primary, which may be stopped at any moment."""
     urgent_capture_timeout_ms: ClassVar[int] = 500
     """Time for the capture of a node that a promotion or the quorum is waiting for; enough for the small files."""
+    urgent_snapshot_timeout_ms: ClassVar[int] = 2000
+    """Time for the volume snapshot of such a node."""
     capture_retry_interval_ms: ClassVar[int] = 1000
     """Interval between attempts at a capture whose directory is not writable."""
     subscription_check_interval_ms: ClassVar[int] = 100
@@ -438,6 +440,10 @@ class Timeouts(Section):
     """Interval between checks for a pending restart that was caused outside Holdfast."""
     response_interval_ms: ClassVar[int] = 2000
     """Interval at which an agent checks free space, memory and lag for the first response."""
+    volume_retry_interval_ms: ClassVar[int] = 60_000
+    """Interval between attempts to grow a volume, or to remove a snapshot."""
+    grow_timeout_ms: ClassVar[int] = 600_000
+    """Time for the script that grows a volume. A provider's API can take minutes."""
     min_response_interval_ms: ClassVar[int] = 250
     """That interval when a volume has little free space."""
     evidence_sample_interval_ms: ClassVar[int] = 200

@@ -27,14 +27,20 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 MANIFEST = "manifest.json"
-TARGETS = {"config": "etc/holdfast", "vip": "etc/holdfast-vip", "systemd": "etc/systemd/system"}
-"""The place of each subdirectory. The address service may configure the network, so postgres cannot own its files."""
+TARGETS = {
+    "config": "etc/holdfast",
+    "vip": "etc/holdfast-vip",
+    "helper": "etc/holdfast-helper",
+    "systemd": "etc/systemd/system",
+}
+"""The place of each subdirectory. The address service and the helper are privileged, so postgres owns neither."""
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PACKAGE_BUILD = re.compile(r"/usr/lib/holdfast/versions/[^/]+/")
 _READ_BY_PROXY = re.compile(r"config/(proxy\..*|etcd-proxy|ca\.crt|read-token|auth-token)")
 _SHARED_SECRET = re.compile(r"config/((api|auth|read)-token|etcd-(proxy|reader|root)|replication|superuser)")
 _READ_AT_START = {
+    "helper": r"systemd/holdfast-helper\..*",
     "agent": r"config/(agent\.toml|backup-.*)",
     "witness": r"config/witness\.toml",
     "proxy": r"config/proxy\.toml|systemd/holdfast-proxy\..*",
@@ -270,7 +276,8 @@ class Installer:
         for name in sorted({*self._manifest["digests"], *(str(path.relative_to(self._source)) for path in found)}):
             if name.startswith("config/") and name.count("/") > 1:
                 raise InstallError(f"{self._source / name} is in a subdirectory: move it to {self._source}/config")
-            if name.startswith(("vip/", "systemd/holdfast-vip.")) and "vip" not in self._services:
+            unused = {"helper", "vip"}.difference(self._services)
+            if any(name.startswith((f"{service}/", f"systemd/holdfast-{service}.")) for service in unused):
                 continue
             # The Debian package has the units. Copies would hide those of its later versions.
             if not (self._build and name.endswith(".service")):
@@ -315,6 +322,8 @@ class Installer:
         return self._root / TARGETS[directory] / rest
 
     def _select_access(self, name: str) -> Access:
+        if name.startswith("helper/"):
+            return Access("", "", 0o700 if name == "helper/grow" else 0o600)
         if name == "vip/hook":
             return Access("", "holdfast-vip", 0o750)
         if name.startswith("systemd/") or name in ("vip/vip.toml", "vip/ca.crt"):
@@ -452,7 +461,7 @@ class Installer:
         """Return the services to enable. On an adopted host, the operator starts the agent and the proxy."""
         if not self._manifest["is_adopted"]:
             return self._services
-        return [s for s in self._services if s == "etcd" or (s == "vip" and self._pids["proxy"])]
+        return [s for s in self._services if s in ("etcd", "helper") or (s == "vip" and self._pids["proxy"])]
 
     def _is_enabled(self, service: str) -> bool:
         return os.path.lexists(self._locate(f"systemd/multi-user.target.wants/holdfast-{service}.service"))
@@ -493,7 +502,7 @@ class Installer:
         return [(address, port) for port in ports for address in self._manifest["listen_addresses"]]
 
     def _plan_services(self) -> None:
-        for service in {"agent", "witness", "proxy"}.intersection(self._services):
+        for service in {"agent", "witness", "proxy", "helper"}.intersection(self._services):
             with suppress(FileNotFoundError, ProcessLookupError):
                 command = (self._root / f"proc/{self._pids[service]}/cmdline").read_text(errors="replace")
                 if self._build and not command.startswith(self._build[0]) and _PACKAGE_BUILD.match(command):
@@ -502,6 +511,11 @@ class Installer:
             self.warnings.append(
                 "etcd still uses its earlier settings: while `holdfast status` is healthy, run "
                 "`systemctl restart holdfast-etcd` on one host at a time"
+            )
+        if "helper" not in self._services and self._is_enabled("helper"):  # it may have an isolation to lift
+            self.warnings.append(
+                "holdfast-helper is no longer used: after the restart of the agent, run "
+                "`systemctl disable --now holdfast-helper`"
             )
         for service in self._list_wanted_services():
             if not self._is_enabled(service):
@@ -522,6 +536,9 @@ class Installer:
         for program in ("holdfast", *({"etcd"} & {*self._services})):
             if find_program(program) is None:
                 raise InstallError(f"{program} was not found: install it in /usr/local/bin or /usr/bin")
+        for program, package in self._manifest.get("packages", {}).items():
+            if find_program(program) is None:
+                raise InstallError(f"{program} was not found, but the hooks need it: install {package}")
         if "etcd" in self._services:
             release = re.search(r"etcd Version: (\d+\.\d+)\.(\d+)", run_program("etcd", "--version"))
             for series, patch in re.findall(r"(\d+\.\d+)\.(\d+)", self._manifest["secure_etcd_releases"]):

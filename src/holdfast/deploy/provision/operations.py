@@ -107,6 +107,7 @@ class _Planner:
     def __init__(self, plan: OutputPlan, request: InitRequest, files: dict[str, str], now: datetime) -> None:
         self._plan = plan
         self._setup = request.setup
+        self._is_addition = request.source == "addition"
         self._shares_hba = request.source == "file" and not plan.inventory.is_adopted
         self._files = files
         self._before = dict(files)
@@ -355,6 +356,8 @@ class _Planner:
             self._files.setdefault(f"{prefix}/vip/ca.crt", self._files[f"{prefix}/config/ca.crt"])
             if (hook := self._read_vip_hook()) is not None:
                 self._files[f"{prefix}/vip/hook"] = hook
+        if "helper" in services and inventory.hooks.grow_volumes:
+            self._files[f"{prefix}/helper/grow"] = self._read_grow_script()
         history = self._extend_history(host, prefix)
         for name, text in rendering.render_installer(inventory, host, services, history).items():
             self._files[f"{prefix}/{name}"] = text
@@ -397,10 +400,13 @@ class _Planner:
     def _read_vip_hook(self) -> str | None:
         if self._setup.vip_hook is None:  # an added host gets the script of the others
             return self._before.get(f"hosts/{self._previous.proxy_hosts[0].name}/vip/hook")
-        try:
-            return self._setup.vip_hook.read_text()
-        except (OSError, UnicodeDecodeError) as error:
-            raise ConfigurationError(f"vip_hook: could not read the file ({error}): name a script") from error
+        return _read_script(self._setup.vip_hook, "vip_hook")
+
+    def _read_grow_script(self) -> str:
+        path = self._setup.hooks.grow_script
+        if self._is_addition:  # an added node gets the script of the others
+            path = self._plan.directory / "hosts" / self._previous.list_names("node")[0] / "helper/grow"
+        return rendering.read_default_grow_script() if path is None else _read_script(path, "hooks.grow_script")
 
     def _extend_history(self, host: Host, prefix: str) -> dict[str, object]:
         """Return the revisions of a host's directory, and the digests of all versions of its files, oldest first."""
@@ -420,6 +426,13 @@ class _Planner:
             manifest["revisions"].append(secrets.token_hex(8))
             self._plan.changed_hosts.append(host)
         return {"revisions": manifest["revisions"], "digests": digests}
+
+
+def _read_script(path: Path, key: str) -> str:
+    try:
+        return path.read_text()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigurationError(f"{key}: could not read the file ({error}): name a script") from error
 
 
 def _list_warnings(plan: OutputPlan, request: InitRequest) -> Iterator[str]:

@@ -14,7 +14,7 @@ from holdfast.deploy.provision.installer import MANIFEST
 from holdfast.deploy.provision.types import OPERATOR, READER, Host, Inventory
 from holdfast.system.security.pki import IssuedCertificate
 
-SERVICES = ("agent", "etcd", "proxy", "vip", "witness")
+SERVICES = ("agent", "etcd", "helper", "proxy", "vip", "witness")
 SECRETS = (
     "api-token",
     "auth-token",
@@ -47,6 +47,8 @@ _TEMPLATES.filters["quote"] = shlex.quote
 def list_services(inventory: Inventory, host: Host, *, runs_etcd: bool) -> list[str]:
     """Return those of `SERVICES` that a host runs, in the order of their start."""
     services = ["etcd"] if runs_etcd else []
+    if host.kind == "node" and (inventory.hooks.firewall or inventory.hooks.grow_volumes):
+        services.append("helper")
     if host in inventory.voters:
         services.append("agent" if host.kind == "node" else "witness")
     if host in inventory.proxy_hosts:
@@ -63,7 +65,7 @@ def render_host(inventory: Inventory, host: Host, services: Sequence[str]) -> di
     files = {"config/holdfast.toml": _render("holdfast.toml", inventory, host)} if host in inventory.voters else {}
     for service in services:
         name = "etcd.env" if service == "etcd" else f"{service}.toml"
-        directory = "vip" if service == "vip" else "config"
+        directory = service if service in ("helper", "vip") else "config"
         files[f"{directory}/{name}"] = _render(name, inventory, host)
         unit = f"systemd/holdfast-{service}.service"
         files[unit] = render_unit(service)
@@ -85,6 +87,7 @@ def render_installer(
         "needs_resolution": host.has_dns_name and not host.listens_on_all,
         "is_adopted": bool(host.adopted_data_dir),
         "services": services,
+        **_list_packages(inventory, host),
         "repository": repository if host.kind == "node" and repository.startswith("/") else None,
         "bootstrap_refusal": _find_bootstrap_refusal(inventory, host),
         "secure_etcd_releases": SECURE_RELEASES,
@@ -95,6 +98,16 @@ def render_installer(
         "installer.py": resources.files("holdfast.deploy.provision").joinpath("installer.py").read_text(),
         MANIFEST: json.dumps(manifest, indent=2) + "\n",
     }
+
+
+def _list_packages(inventory: Inventory, host: Host) -> dict[str, dict[str, str]]:
+    """Return the manifest's entry with the programs that the hooks need, and their packages."""
+    packages = {}
+    if inventory.hooks.firewall:
+        packages["nft"] = "nftables"
+    if inventory.hooks.snapshot:
+        packages["btrfs"] = "btrfs-progs"
+    return {"packages": packages} if packages and host.kind == "node" else {}
 
 
 def _find_bootstrap_refusal(inventory: Inventory, host: Host) -> str | None:
@@ -109,7 +122,12 @@ def _find_bootstrap_refusal(inventory: Inventory, host: Host) -> str | None:
 
 def render_unit(service: str) -> str:
     """Return the systemd unit of one of `SERVICES`, which is the same on every host."""
-    return _TEMPLATES.get_template("unit.j2").render(service=service)
+    template = "helper-unit.j2" if service == "helper" else "unit.j2"
+    return _TEMPLATES.get_template(template).render(service=service)
+
+
+def read_default_grow_script() -> str:
+    return resources.files("holdfast.deploy.provision").joinpath("templates/grow.sh").read_text()
 
 
 def render_client_settings(inventory: Inventory, name: str) -> str:

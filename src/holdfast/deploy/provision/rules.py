@@ -51,6 +51,7 @@ def plan_inventory(request: InitRequest, previous: Inventory | None) -> Inventor
             "creation": "done" if request.is_created else creation,
             "vip": inventory.vip if is_addition else setup.vip,
             "has_vip_hook": inventory.has_vip_hook if is_addition else setup.vip_hook is not None,
+            "hooks": inventory.hooks if is_addition else setup.hooks.model_copy(update={"grow_script": None}),
             "backup": inventory.backup if is_addition else plan_backup(backup),
             "certificate_validity_days": setup.certificates.validity_days or inventory.certificate_validity_days,
         }
@@ -187,5 +188,7 @@ def describe_changes(previous: Inventory | None, inventory: Inventory) -> Iterat
         yield f"add the virtual address {inventory.vip}"
     if inventory.backup != previous.backup:
         yield f"configure the repository {inventory.backup['repository']}" if inventory.backup else "stop archiving"
+    if inventory.hooks != previous.hooks:
+        yield "change the hooks"
     if inventory.creation != previous.creation:
         yield "record that the cluster exists"

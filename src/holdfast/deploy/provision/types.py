@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, ValidationError
 
-from holdfast.cluster.apply.types import DeclaredHost, HostKind
+from holdfast.cluster.apply.types import DeclaredHooks, DeclaredHost, HostKind
 from holdfast.core.config.settings import BackupSettings, ClusterName, ZoneName
 from holdfast.core.config.validation import Section, format_validation_error
 from holdfast.core.model.cluster_state import NodeName
@@ -117,6 +117,8 @@ class Inventory(Section):
     removed_hosts: Annotated[tuple[Host, ...], AddedIn("0.3.0")] = ()
     """Their files are kept, so that a removal which the cluster refuses can be undone."""
     certificate_validity_days: Annotated[int, AddedIn("0.3.0")] = CERTIFICATE_VALIDITY_DAYS
+    hooks: Annotated[DeclaredHooks, AddedIn("0.3.0")] = DeclaredHooks()
+    """Without the path of the script, of which the nodes' directories have copies."""
 
     @property
     def voters(self) -> list[Host]:

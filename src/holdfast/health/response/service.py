@@ -33,6 +33,7 @@ from holdfast.health.response.lag_rules import TOO_SLOW, LagController, StandbyP
 from holdfast.health.response.metrics import RESPONSE_METRICS
 from holdfast.health.response.types import EVIDENCE_PATH, NodeEvidence, SpaceUsage
 from holdfast.health.response.usage import UsageHistory
+from holdfast.health.response.volumes import VolumeMaintenance
 from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
 from holdfast.health.tuning.workload.resource_usage import measure_temp_files
 from holdfast.health.tuning.workload.session_labels import describe_session
@@ -77,6 +78,7 @@ class FirstResponder:
         """The reason for each action in effect, by rule."""
         self._restriction: WriteRestriction | None = None
         self._usage = UsageHistory(instance)
+        self._maintenance = VolumeMaintenance(agent)
         self._collection: asyncio.Task[NodeEvidence] | None = None
         self._collection_started_s = 0.0
 
@@ -95,6 +97,7 @@ class FirstResponder:
                 group.create_task(self._examine_server())
                 group.create_task(self._free_wal())
                 group.create_task(self._usage.run())
+                group.create_task(self._maintenance.run())
                 async for _ in schedule.every(self._choose_interval_s, immediately=True):
                     await self._check()
         finally:
@@ -177,6 +180,7 @@ class FirstResponder:
                 )
 
     def _list_findings(self) -> Iterator[Finding]:
+        yield from self._maintenance.findings.values()
         for volume, problem in self._list_shortages():
             detail = f"{problem.message[0].upper()}{problem.message[1:]}."
             if volume.is_rejecting and "disk.reject-writes" in self._actions:

@@ -91,7 +91,9 @@ def build_waldump_arguments(wal_dir: Path, timeline: int, start: Lsn, end: Lsn, 
 class WalEndFinder:
     """Finder of the position at which recovery would end. It uses `pg_waldump` unless the shutdown was clean."""
 
-    def __init__(self, installation: Installation, data_dir: Path, user: OsUser | None) -> None:
+    def __init__(self, installation: Installation, data_dir: Path, user: OsUser | None, *, syncs: bool = True) -> None:
+        """Set ``syncs`` to false for a read-only copy, whose position is not published."""
+        self._syncs = syncs
         self._installation = installation
         self._data_dir = data_dir
         self._wal_dir = data_dir / "pg_wal"
@@ -190,6 +192,8 @@ class WalEndFinder:
 
     def _sync(self, start: Lsn, end: Lsn, segment_bytes: int) -> None:
         """Sync the segments. A killed server may not have flushed them, and a published position must be durable."""
+        if not self._syncs:
+            return
         for number in range(start // segment_bytes, end // segment_bytes + 1):
             for timeline in (1, *list_timelines(self._wal_dir)):
                 path = self._wal_dir / format_segment_name(timeline, number * segment_bytes, segment_bytes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
@@ -17,9 +18,10 @@ from holdfast.ha.observation import Observation
 from holdfast.incident.forensics.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.incident.forensics.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.incident.forensics.capture.upload import CaptureUploader, create_uploader
+from holdfast.postgres.volumes import is_empty
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
-from holdfast.system.commands import run_command
+from holdfast.system.commands import CommandResult, run_command
 from holdfast.system.tasks import cancel_and_wait
 
 ProgressCallback = Callable[[str, float | None], None]
@@ -54,6 +56,8 @@ class CaptureManager:
         """True once the capture has succeeded or been abandoned, so that the data directory may be modified."""
         self._due_since_ms: int | None = None
         self._volume_snapshot: VolumeSnapshotResult | None = None
+        self._snapshot_task: asyncio.Task[bool] | None = None
+        self._snapshot_started_ms = 0
         self._previous_observation: Observation | None = None
         self._last_diagnostics_ms: dict[str, int] = {}
         self._diagnostics_tasks: set[asyncio.Task[bool]] = set()
@@ -65,6 +69,35 @@ class CaptureManager:
         """Allow a new capture, because the data directory was started or replaced."""
         self._finished = False
         self._due_since_ms = self._volume_snapshot = None
+        if self._snapshot_task is not None and not self._snapshot_task.cancelling():
+            self._snapshot_task.cancel()
+        self._snapshot_task = None
+
+    def is_snapshot_due(self, o: Observation) -> bool:
+        """Return True if ``capture.snapshot_command`` has yet to be started for this state of the data directory."""
+        is_enabled = bool(self._settings.capture.snapshot_command) and o.policy.capture_timeout_s > 0
+        return is_enabled and self._snapshot_task is None and o.cluster_state is not None
+
+    def start_snapshot(self, o: Observation, rule: str) -> None:
+        """Start ``capture.snapshot_command``, whose time counts toward that of the capture."""
+        self._snapshot_started_ms = monotonic_ms()
+        self._due_since_ms = self._snapshot_started_ms
+        take = partial(self._take_volume_snapshot, o, rule)
+        self._snapshot_task = asyncio.create_task(self._services.run_once(take, "volume snapshot"))
+
+    def waits_for_snapshot(self, o: Observation, rule: str) -> bool:
+        """Return True while the data directory must not change. Abandon a slow snapshot that delays clients."""
+        task = self._snapshot_task
+        if task is None or task.done() or self._volume_snapshot is not None:
+            return False
+        # Waiting for a CPU does not extend this, because the voters would abandon the promotion.
+        limit_ms = min(self._timeouts.urgent_snapshot_timeout_ms, self._timeouts.promotion_timeout_ms // 2)
+        is_needed = o.leader_or_candidate == o.member or is_needed_by_cluster(o)
+        if not is_needed or monotonic_ms() - self._snapshot_started_ms < limit_ms:
+            return True
+        task.cancel()
+        self._record_snapshot(CommandResult(False, "killed because the cluster was waiting for this node"), o, rule)
+        return False
 
     def is_due(self, trigger: CaptureTrigger, o: Observation) -> bool:
         """Return True if a capture must precede the operation named by ``trigger``.
@@ -101,15 +134,13 @@ class CaptureManager:
     async def _capture_with_retries(
         self, trigger: CaptureTrigger, o: Observation, rule: str, progress: ProgressCallback
     ) -> None:
-        epoch = o.cluster_state.epoch if o.cluster_state is not None else o.promised_epoch
+        epoch = _get_epoch(o)
         essentials_only = self._essentials_only
         wait_ms = self._timeouts.urgent_capture_timeout_ms if essentials_only else o.policy.capture_timeout_s * 1000
         started_ms = monotonic_ms()
         if self._due_since_ms is None:
             self._due_since_ms = started_ms
         deadline_ms = (started_ms if essentials_only else self._due_since_ms) + wait_ms
-        if not essentials_only and trigger is not CaptureTrigger.START:
-            await self._take_volume_snapshot(epoch, rule, deadline_ms)
         while True:
             seconds = max(0.0, (deadline_ms - monotonic_ms()) / 1000)
             request = CaptureRequest(
@@ -203,24 +234,27 @@ class CaptureManager:
             upload = partial(self._upload_pending, self._uploader)
             self._upload_task = asyncio.create_task(self._services.run_once(upload, "capture upload"))
 
-    async def _take_volume_snapshot(self, epoch: int, rule: str, deadline_ms: int) -> None:
-        """Run ``capture.snapshot_command`` once and keep its result for the manifest."""
+    async def _take_volume_snapshot(self, o: Observation, rule: str) -> None:
         settings = self._settings.capture
-        if not settings.snapshot_command or self._volume_snapshot is not None:
-            return
+        data_dir = self._settings.postgres.data_dir
+        with contextlib.suppress(OSError):  # an unreadable directory is still worth a snapshot
+            if await asyncio.to_thread(is_empty, data_dir):
+                return
         variables = {
             "HOLDFAST_CLUSTER": self._settings.cluster.name,
             "HOLDFAST_NODE": self._node,
-            "HOLDFAST_EPOCH": str(epoch),
-            "HOLDFAST_DATA_DIR": str(self._settings.postgres.data_dir),
+            "HOLDFAST_EPOCH": str(_get_epoch(o)),
+            "HOLDFAST_DATA_DIR": str(data_dir),
         }
-        started_ms = monotonic_ms()
-        limit_s = min(settings.snapshot_timeout_s, max(0.1, (deadline_ms - started_ms) / 1000))
+        limit_s = min(settings.snapshot_timeout_s, o.policy.capture_timeout_s)
         outcome = await run_command(settings.snapshot_command, variables, limit_s, self._timeouts.kill_timeout_ms)
-        self._volume_snapshot = VolumeSnapshotResult(outcome.ok, outcome.message, monotonic_ms() - started_ms)
-        duration_ms = self._volume_snapshot.duration_ms
+        self._record_snapshot(outcome, o, rule)
+
+    def _record_snapshot(self, outcome: CommandResult, o: Observation, rule: str) -> None:
+        duration_ms = monotonic_ms() - self._snapshot_started_ms
+        self._volume_snapshot = VolumeSnapshotResult(outcome.ok, outcome.message, duration_ms)
         self._event_log.record(
-            "snapshot.done", epoch, rule, ok=outcome.ok, outcome=outcome.message, duration_ms=duration_ms
+            "snapshot.done", _get_epoch(o), rule, ok=outcome.ok, outcome=outcome.message, duration_ms=duration_ms
         )
 
     def _record_capture(self, captured: CaptureManifest, epoch: int, rule: str, duration_ms: int) -> None:
@@ -262,8 +296,7 @@ class CaptureManager:
         task.add_done_callback(self._diagnostics_tasks.discard)
 
     async def close(self) -> None:
-        tasks = [*self._diagnostics_tasks, *([self._upload_task] if self._upload_task is not None else [])]
-        await cancel_and_wait(*tasks)
+        await cancel_and_wait(*self._diagnostics_tasks, self._upload_task, self._snapshot_task)
 
     async def _collect_diagnostics(self, reason: str, epoch: int) -> None:
         try:
@@ -276,3 +309,7 @@ class CaptureManager:
         if symptoms := detect_symptoms(snapshot):
             details = encode_symptoms(symptoms)
             self._event_log.record("primary.symptoms_detected", epoch, None, reason=reason, symptoms=details)
+
+
+def _get_epoch(o: Observation) -> int:
+    return o.cluster_state.epoch if o.cluster_state is not None else o.promised_epoch

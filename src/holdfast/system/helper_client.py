@@ -1,0 +1,36 @@
+"""Requests to holdfast-helper.service, which performs the few actions for which the agent lacks the privileges."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.system.waiting import Wait
+
+CONFIG_FILE: Final = Path("/etc/holdfast-helper/helper.toml")
+SOCKET_PATH: Final = Path("/run/holdfast-helper/socket")
+
+
+class CeilingError(HostEnvironmentError):
+    """A volume that may not become larger."""
+
+
+async def ask_helper(request: Mapping[str, object], timeout_s: float) -> None:
+    """Wait until the service has carried out a request. Raises `HostEnvironmentError`."""
+    try:
+        async with Wait(timeout_s):
+            reader, writer = await asyncio.open_unix_connection(SOCKET_PATH)
+            with closing(writer):
+                writer.write(json.dumps(request).encode() + b"\n")
+                response = json.loads(await reader.readuntil())
+    except (OSError, EOFError) as error:
+        raise HostEnvironmentError(
+            f"holdfast-helper did not respond ({str(error) or 'timeout'}): run `systemctl status holdfast-helper`"
+        ) from error
+    if response["error"] is not None:
+        raise (CeilingError if response["is_at_ceiling"] else HostEnvironmentError)(response["error"])
