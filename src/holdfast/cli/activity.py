@@ -40,7 +40,7 @@ _AROUND_MS = 300_000
 def activity(
     at_ms: float | None, since_ms: float | None, until_ms: float | None, node: str | None, full: bool, as_json: bool
 ) -> None:
-    """Show the load by wait event and by query, and who blocked whom, now or at a time in the last seven days.
+    """Show the load by wait event, client and query, and who blocked whom, now or at a time in the last seven days.
 
     TIME is a time of day (03:10), a date and time (2026-11-30T03:10) or an age (10min, 2h, 1d). It is in UTC unless it
     has an offset (03:10+01:00). Without --at and --until, the current lock queues and oldest transactions follow.

@@ -170,21 +170,6 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
 
 
 @pytest.mark.extended
-async def test_charts_interpolate_percentiles_and_skip_a_restarted_proxy(cluster: LocalCluster) -> None:
-    script = """async () => {
-        const { quantile, subtract } = await import("/console/charts.js");
-        const proxy = (name, counts, failed) => ({ name, bounds_s: [0.5, 1], counts, failed });
-        const before = [proxy("a", [10, 0, 0], 1), proxy("restarted", [90, 0, 0], 5), { name: "was down" }];
-        const now = [proxy("a", [90, 18, 2], 3), proxy("restarted", [7, 0, 0], 0), proxy("was down", [500, 0, 0], 0)];
-        const { boundsS, counts, failed } = subtract(now, before);
-        const estimates = [0.4, 0.89, 0.99].map((q) => quantile(q, boundsS, counts));
-        return [counts, failed, estimates, quantile(0.5, boundsS, [0, 0, 0])];
-    }"""
-    async with open_console(cluster, cluster.nodes[0]) as console:
-        assert await console.page.evaluate(script) == [[80, 18, 2], 2, pytest.approx([250, 750, 1000]), None]
-
-
-@pytest.mark.extended
 async def test_read_only_user_and_other_site_cannot_act(cluster: LocalCluster) -> None:
     async def serve_other_site(request: web.BaseRequest) -> web.Response:
         # With this encoding, the body of the form is valid JSON.

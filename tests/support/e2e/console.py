@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +13,7 @@ import psycopg
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import ConsoleMessage, Locator, Page, Request, async_playwright, expect
 
+from holdfast.api.client import ClusterClient
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.browser import require_browser
 from tests.support.e2e.fixtures import TIMEOUT_S, connect
@@ -44,18 +45,40 @@ class Console:
     async def act(self, action: str) -> None:
         await (await self.open_dialog(action)).click()
 
+    async def read_chart(self, card: str) -> list[str]:
+        """Move the pointer across a chart, and return the legend of each interval."""
+        script = """async (card) => {
+            const area = card.querySelector(".u-over");
+            const legends = new Set();
+            area.dispatchEvent(new MouseEvent("mouseenter"));
+            const { left, right, top } = area.getBoundingClientRect();
+            for (let x = left + 2; x < right; x += 2) {
+                area.dispatchEvent(new MouseEvent("mousemove", { clientX: x, clientY: top + 20, movementX: 2 }));
+                legends.add([...card.querySelectorAll(".legend li")].map((item) => item.textContent.trim()).join("; "));
+            }
+            area.dispatchEvent(new MouseEvent("mouseleave"));
+            return [...legends];
+        }"""
+        return list(await self.page.locator(f"#{card}").evaluate(script))
+
     async def check_accessibility(self) -> None:
         results = await Axe().run(self.page, options={"resultTypes": ["violations"], "preload": 0})
         assert not results.violations_count, results.generate_report()
         assert await self.page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+def open_console(cluster: LocalCluster, node: str, **options: Any) -> contextlib.AbstractAsyncContextManager[Console]:
+    tokens = [cluster.layout.read_secret(name) for name in ("api-token", "read-token")]
+    return open_checked_console(cluster, node, tokens, **options)
+
+
 @contextlib.asynccontextmanager
-async def open_console(cluster: LocalCluster, node: str, **options: Any) -> AsyncIterator[Console]:
+async def open_checked_console(
+    cluster: ClusterClient, node: str, tokens: Sequence[str], **options: Any
+) -> AsyncIterator[Console]:
     """Open a node's console. On exit, fail if a script failed, the CSP was violated, or a request left the cluster."""
     problems: list[str] = []
     origins = tuple(f"{address.api_url}/" for address in cluster.topology.addresses.values())
-    tokens = [cluster.layout.read_secret(name) for name in ("api-token", "read-token")]
 
     def check_request(request: Request) -> None:
         if not request.url.startswith(origins) or any(token in request.url for token in tokens):

@@ -107,3 +107,19 @@ async def test_period_of_an_incident_lasts_until_the_election() -> None:
 def test_expired_interval_is_not_read_as_the_next_one_of_its_slot(tmp_path: Path) -> None:
     ActivityStore(tmp_path).save([build_interval(0)])
     assert not read(tmp_path, range(7 * DAY_S, 7 * DAY_S + 180, 60))
+
+
+def test_slices_keep_the_largest_clients_among_many_and_lag_keeps_its_peak(tmp_path: Path) -> None:
+    generator = random.Random(1)
+    hostile = "<img>\n\x1b[2J"
+    names = {generator.randbytes(31).hex(): 1 for _ in range(500)} | {hostile: 300, "": 200}
+    first = ActivityInterval("n1", 0, 10, {"CPU": 1000}, clients_s={"user": names}, lag_bytes={"n2": 900})
+    ActivityStore(tmp_path).save([first, replace(first, start_s=10, lag_bytes={"n2": 5, "n3": 0})])
+    steps = range(0, 120, 60)
+    report = build_report(2 * read(tmp_path, steps), ["n1"], steps, 1000)
+    assert [(share.name, share.percent) for share in report.slices["user"].shares[:2]] == [(hostile, 30), ("", 20)]
+    assert report.slices["user"].series == ((30, 20, 0.1, 0.1, 0.1), None)
+    assert report.lag_bytes == ({"n2": 900, "n3": 0}, {})
+    (line,) = (line for line in render_activity_markdown(report) if "<img>" in line)
+    assert "[2J" in line
+    assert line.isprintable()

@@ -53,8 +53,8 @@ def create_services(token: Tokens, context: BackgroundContext) -> BackgroundServ
     backups = _create_backups(context, token)
     advisor = IndexAdvisor(context, instance)
     enforcer = ClassLimitEnforcer(context, instance, advisor.on_statement_stopped)
-    history = activity.ActivityService(context, instance, token, lambda: context.role.is_unused)
-    statistics = StatisticsService(instance, history.sampler)
+    history = activity.ActivityService(context, instance, token, lambda: context.role.is_unused, get_topology)
+    statistics = StatisticsService(instance, history.sampler, history.add_lag)
     monitor = statements.StatementMonitor(instance)
     peers = HttpPeerClient(settings.timeouts, token, tls=settings.tls)
     warmer = prewarm.PrewarmService(context, instance, peers, is_paused, lambda: context.state.remote_primary)
@@ -62,7 +62,7 @@ def create_services(token: Tokens, context: BackgroundContext) -> BackgroundServ
     scheduler = checks.CheckScheduler(context, get_topology, is_upstream, is_paused, LocalCollector(settings))
     deadlocks = DeadlockMonitor(context, instance)
     tasks = [service.run for service in (advisor, enforcer, history, statistics, monitor, warmer, scheduler, deadlocks)]
-    tasks += [backups.runner.run, backups.rescuer.run]
+    tasks += [history.record_traffic, backups.runner.run, backups.rescuer.run]
     tasks += [service.run for service in backups.services]
     tasks += [recorder.run for recorder in backups.recorders]
     # The previous process may have failed during a dump.

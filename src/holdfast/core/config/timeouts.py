@@ -84,6 +84,7 @@ CONSOLE_INTERVALS_S = {
     "status": 1,
     "traffic": 1,
     "readiness": 3,
+    "etcd": 5,
     "findings": 5,
     "queries": 10,
     "slo": 10,
@@ -94,6 +95,8 @@ CONSOLE_WAIT_S = 0.3
 """Time for which a poll of the console waits for new results before it returns the earlier ones."""
 CONSOLE_NODE_WAIT_S = 1.0
 """Time for which the console waits for a node's sessions before it shows that node's earlier ones."""
+CONSOLE_ETCD_TIMEOUT_S = 3.0
+"""Time after which the console shows that an etcd member has not responded."""
 CONSOLE_RETENTION_S = 120.0
 """Time for which an agent keeps the console's results without a poll, and a node's sessions without a new answer."""
 CONSOLE_SECTION_TIMEOUT_S = 60.0

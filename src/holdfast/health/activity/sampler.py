@@ -17,6 +17,7 @@ from holdfast.health.tuning.statements.queries import TEXT_LENGTH_MAX
 from holdfast.health.tuning.statements.rules import is_own_statement
 from holdfast.incident.activity.rules import REPORT_ROWS_MAX
 from holdfast.incident.activity.types import (
+    DIMENSIONS,
     FINE_STEP_S,
     ActivityInterval,
     CurrentSessions,
@@ -79,11 +80,14 @@ class ActivitySampler:
             self._texts.clear()
         waits_s = Counter[str]()
         by_query: dict[tuple[str, str, str], dict[str, int]] = defaultdict(dict)
+        clients_s: dict[str, dict[str, int]] = defaultdict(Counter)
         budget = NEW_TEXT_LENGTH_MAX
         for row in sorted(rows.values(), key=lambda row: -row.transaction_ms):
             if not row.wait or _is_monitoring(row):
                 continue
             waits_s[row.wait] += weight_s
+            for dimension, name in zip(DIMENSIONS, (row.user, row.application, row.database), strict=True):
+                clients_s[dimension][name] += weight_s
             # With several statements in one text, the ID is only that of the current one.
             has_id = row.query_id and ";" not in row.query.rstrip("; \n")
             key = (row.database, row.query_id) if has_id else row.query[:TEXT_LENGTH_MAX]
@@ -94,7 +98,8 @@ class ActivitySampler:
                 times = by_query[row.database, row.user, text]
                 times[row.wait] = times.get(row.wait, 0) + weight_s
         statements = tuple(QueryTime(*key, times) for key, times in by_query.items())
-        return ActivityInterval(self._node, now_s - now_s % FINE_STEP_S, weight_s, dict(waits_s), statements, queues)
+        start_s = now_s - now_s % FINE_STEP_S
+        return ActivityInterval(self._node, start_s, weight_s, dict(waits_s), statements, queues, dict(clients_s))
 
     async def read_current(self, now_s: int) -> CurrentSessions:
         rows = await self._read_backends()

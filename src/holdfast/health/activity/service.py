@@ -27,6 +27,8 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.core.model.formatting import fold_statement
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.activity.proxy_counters import CounterReadings, measure_traffic, read_counters
 from holdfast.health.activity.sampler import ActivitySampler, StopRefusedError
 from holdfast.incident.activity import types
 from holdfast.incident.activity.rules import SAMPLE_WEIGHT_MAX_S, sum_intervals, truncate_interval
@@ -34,7 +36,7 @@ from holdfast.incident.activity.store import ActivityStore
 from holdfast.incident.activity.text import describe_session
 from holdfast.incident.activity.types import FINE_STEP_S, ActivityInterval, IntervalList, StopRequest
 from holdfast.postgres.instance import Instance
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.security.http_client import create_session
@@ -67,6 +69,11 @@ class ActivityRecorder:
         self._unsaved: dict[tuple[str, int], ActivityInterval] = {}
         self._sampled_s = 0
         self._is_busy = False
+        self._lag_bytes: dict[str, int] = {}
+
+    def add_lag(self, lag_bytes: dict[str, int]) -> None:
+        """Include the present replay lag of each standby in the next sample."""
+        self._lag_bytes = lag_bytes
 
     async def record(self, now_s: int) -> None:
         """Add a sample. If the server does not answer, the history has a gap."""
@@ -74,6 +81,8 @@ class ActivityRecorder:
         if elapsed_s == 0 or (elapsed_s == 1 and self._is_busy):
             return
         self._sampled_s = now_s
+        lag_bytes = self._lag_bytes if elapsed_s <= SAMPLE_WEIGHT_MAX_S else {}
+        self._lag_bytes = {}
         weight_s = elapsed_s if 0 < elapsed_s <= SAMPLE_WEIGHT_MAX_S else 1
         last = self.recent[-1] if self.recent and self.recent[-1].start_s == now_s - now_s % FINE_STEP_S else None
         if last is not None and not last.waits_s and self._is_unused():
@@ -84,6 +93,7 @@ class ActivityRecorder:
             except PostgresError as error:
                 log.debug("activity_history.sample_failed", error=str(error))
                 return
+        sample = replace(sample, lag_bytes=lag_bytes)
         self._is_busy = sum(sample.waits_s.values()) > BUSY_SESSIONS * weight_s
         parts = [sample] if last is None else [self.recent.pop(), sample]
         self.recent.append(truncate_interval(sum_intervals(sample.node, sample.start_s, parts)))
@@ -119,12 +129,23 @@ class ActivityRecorder:
 class ActivityService:
     """The tasks that drive an `ActivityRecorder`, and the handlers of its routes, which raise `HoldfastError`."""
 
-    def __init__(self, agent: AgentContext, instance: Instance, token: Tokens, is_unused: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        agent: AgentContext,
+        instance: Instance,
+        token: Tokens,
+        is_unused: Callable[[], bool],
+        get_topology: Callable[[], ClusterTopology],
+    ) -> None:
         self._agent = agent
+        self._get_topology = get_topology
         self._instance = instance
         self._token = token
         self._recorder = ActivityRecorder(instance, is_unused)
         self.sampler = self._recorder.sampler
+        self.add_lag = self._recorder.add_lag
+        self._traffic: ActivityInterval | None = None
+        self._copied_traffic: ActivityInterval | None = None
         self._current = b""
         self._current_expires_ms = 0
         self._current_lock = asyncio.Lock()
@@ -140,6 +161,27 @@ class ActivityService:
             await pacing.tick(ACTIVITY_SAMPLE_INTERVAL_MS)
             if self._instance.running:
                 await self._recorder.record(int(time.time()))
+
+    async def record_traffic(self) -> None:
+        """Read the proxies at the end of each interval. The standbys do so too, so that a failover leaves no gap."""
+        before: CounterReadings = {}
+        async with create_session(self._agent.settings.tls, ClientTimeout()) as http:
+            while True:
+                now_s = time.time()
+                start_s = int(now_s + 1) // FINE_STEP_S * FINE_STEP_S  # the previous timer may have fired early
+                await schedule.delay(start_s + FINE_STEP_S - now_s)
+                after = {} if self._is_copy_enough(start_s) else await read_counters(http, self._get_topology())
+                self._traffic = measure_traffic(start_s, before, after)
+                if self._traffic is not None:
+                    self._recorder.add([self._traffic])
+                before = after
+
+    def _is_copy_enough(self, start_s: int) -> bool:
+        """Return whether the primary saw no traffic in the previous interval. Each reading costs a TLS handshake."""
+        copy = self._copied_traffic
+        if copy is None or copy.traffic is None:
+            return False
+        return copy.start_s == start_s - FINE_STEP_S and not any(copy.traffic.buckets)
 
     async def _save(self) -> None:
         while True:
@@ -163,12 +205,15 @@ class ActivityService:
                     log.debug("activity_history.copy_failed", error=str(error))
                     continue
                 self._recorder.add(recent.intervals)
+                if recent.proxies is not None and recent.proxies != self._copied_traffic:
+                    self._copied_traffic = recent.proxies
+                    self._recorder.add([recent.proxies])
                 since_s = {interval.node: interval.start_s for interval in recent.intervals}
 
     async def handle_recent(self, request: web.Request) -> web.Response:
         since_s = _parse_seconds(request, "since_s")
         intervals = tuple(interval for interval in self._recorder.recent if interval.start_s >= since_s)
-        return web.json_response(body=IntervalList(intervals).to_json(), headers=_NO_STORE)
+        return web.json_response(body=IntervalList(intervals, self._traffic).to_json(), headers=_NO_STORE)
 
     async def handle_history(self, request: web.Request) -> web.Response:
         """Send a line with the recorder's problem, if any, and then the slots."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import psutil
 import structlog
 
@@ -20,7 +22,13 @@ log = structlog.get_logger(__name__)
 class StatisticsService:
     """The latest readings of one node. A failed sample removes its metrics instead of leaving old values."""
 
-    def __init__(self, instance: Instance, sampler: ActivitySampler) -> None:
+    def __init__(
+        self,
+        instance: Instance,
+        sampler: ActivitySampler,
+        report_lag: Callable[[dict[str, int]], None] = lambda lag_bytes: None,
+    ) -> None:
+        self._report_lag = report_lag
         self._sampler = sampler
         self._instance = instance
         self._host = HostReader({"data": instance.layout.data_dir, "wal": instance.layout.wal_dir})
@@ -47,6 +55,8 @@ class StatisticsService:
         except PostgresError as error:
             self._server_readings = []
             log.debug("server_statistics.failed", error=str(error))
+        lags = [reading for reading in self._server_readings if reading.name == "standby_replay_lag_bytes"]
+        self._report_lag({lag.labels[0]: int(lag.value) for lag in lags if lag.value is not None})
 
     def render_metrics(self) -> bytes:
         return render_metrics(STATISTICS_METRICS, self._server_readings + self._host_readings)

@@ -32,6 +32,7 @@ from holdfast.health.collector_process import Result, encode_client_settings
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import StatementOrder
+from holdfast.health.web.etcd_members import read_etcd_members
 from holdfast.health.web.sessions import LatestSessions
 from holdfast.incident.activity.operations import read_activity, read_activity_before
 from holdfast.incident.failover_history import find_last_failover
@@ -53,14 +54,12 @@ async def _read_traffic(cluster: ClusterClient) -> object:
 
 
 def _summarize_proxy(response: ProxyResponse) -> dict[str, Any]:
-    """Return a proxy's state, and its counters summed over ports and traffic classes."""
+    """Return a proxy's state, and the restrictions of its read-write port after a promotion."""
     summary: dict[str, Any] = {"name": response.proxy.name, "problem": response.problem}
     if (status := response.status) is not None:
         summary |= {"serving": status["serving"], "clients": status["clients"], "held": sum(status["held"].values())}
-        series = [counters for classes in status["latency"]["ports"].values() for counters in classes.values()]
-        summary["bounds_s"] = status["latency"]["bounds_s"]
-        summary["counts"] = [sum(bucket) for bucket in zip(*(s["counts"] for s in series), strict=True)]
-        summary["failed"] = sum(s["failed_service"] for s in series)
+        summary["virtual_address"] = status.get("virtual_address")
+        summary["admission"] = status["admission"].get("write")
     return summary
 
 
@@ -98,7 +97,15 @@ async def _read_incidents(cluster: ClusterClient) -> object:
         }
         for incident in reversed(log.incidents[-MAX_ROWS:])
     ]
-    return {"newest": newest, "count": len(log.incidents), "rto": rto and asdict(rto)}
+    changes = [
+        {
+            "at_ms": history.began_at_ms + (history.opened_ms or 0),
+            "kind": "switchover" if history.switchover else "failover",
+            "primary": history.new_primary,
+        }
+        for history in (incident.history for incident in log.incidents)
+    ]
+    return {"newest": newest, "changes": changes, "count": len(log.incidents), "rto": rto and asdict(rto)}
 
 
 async def _render_report(cluster: ClusterClient, number: int) -> object:
@@ -117,6 +124,7 @@ async def _read_activity(cluster: ClusterClient, since_s: int, until_s: int) -> 
 SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
     "status": _read_status,
     "traffic": _read_traffic,
+    "etcd": read_etcd_members,
     "readiness": _read_readiness,
     "queries": _read_queries,
     "scheduled": _run_scheduled_checks,

@@ -5,26 +5,34 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Final
 
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.incident.activity.types import (
     COARSE_STEP_S,
+    DIMENSIONS,
     MINUTE_STEP_S,
     OTHER,
+    PROXIES,
     RETENTION_S,
     STEPS_MAX,
     ActivityInterval,
     ActivityReport,
     LoadShare,
+    LoadSlice,
     LockQueue,
     QueryTime,
     SampleGap,
+    TrafficCounts,
+    TrafficPoint,
 )
 
 DETAIL_MAX: Final = 32
 REPORT_ROWS_MAX: Final = 10
 REPORT_QUEUES_MAX: Final = 5
+REPORT_CLIENTS_MAX: Final = 5
 SAMPLE_WEIGHT_MAX_S: Final = 3
 """Time for which one late sample may stand. A longer delay is a gap."""
 _STORAGE_DELAY_S: Final = 15
@@ -35,13 +43,48 @@ _CHARTED_TYPES: Final = ("CPU", "Lock", "IO", "LWLock", "IPC")
 def sum_intervals(node: str, start_s: int, parts: Sequence[ActivityInterval]) -> ActivityInterval:
     waits_s: dict[str, int] = {}
     by_query: dict[tuple[str, str, str], dict[str, int]] = defaultdict(dict)
+    clients_s: dict[str, dict[str, int]] = {}
     for part in parts:
         _add(waits_s, part.waits_s)
+        for dimension, times in part.clients_s.items():
+            _add(clients_s.setdefault(dimension, {}), times)
         for query in part.queries:
             _add(by_query[query.database, query.user, query.text], query.waits_s)
     queries = sorted((QueryTime(*key, times) for key, times in by_query.items()), key=lambda query: -query.total_s)
     queues = _merge_queues(queue for part in parts for queue in part.queues)
-    return ActivityInterval(node, start_s, sum(part.observed_s for part in parts), waits_s, tuple(queries), queues)
+    return ActivityInterval(
+        node,
+        start_s,
+        observed_s=sum(part.observed_s for part in parts),
+        waits_s=waits_s,
+        queries=tuple(queries),
+        queues=queues,
+        clients_s=clients_s,
+        lag_bytes=_find_largest_lags(parts),
+        traffic=sum_traffic([part.traffic for part in parts if part.traffic is not None]),
+    )
+
+
+def sum_traffic(parts: Sequence[TrafficCounts]) -> TrafficCounts | None:
+    if not parts:
+        return None
+    return TrafficCounts(
+        sum_buckets(part.buckets for part in parts),
+        round(sum(part.failed for part in parts), 1),
+        sum(part.missed_readings for part in parts),
+    )
+
+
+def sum_buckets(histograms: Iterable[Sequence[float]]) -> tuple[float, ...]:
+    return tuple(round(sum(counts), 1) for counts in zip_longest(*histograms, fillvalue=0.0))
+
+
+def _find_largest_lags(parts: Iterable[ActivityInterval]) -> dict[str, int]:
+    largest: dict[str, int] = {}
+    for part in parts:
+        for standby, lag_bytes in part.lag_bytes.items():
+            largest[standby] = max(largest.get(standby, 0), lag_bytes)
+    return largest
 
 
 def _add(total: dict[str, int], part: Mapping[str, int]) -> None:
@@ -75,8 +118,9 @@ def truncate_interval(interval: ActivityInterval, detail: int = DETAIL_MAX) -> A
         replace(queue, tree=tuple(replace(s, statement=shorten(s.statement)) for s in queue.tree[: detail + 1]))
         for queue in interval.queues[: 1 + detail // 8]
     )
+    clients_s = {name: dict(Counter(times).most_common(detail // 2)) for name, times in interval.clients_s.items()}
     # The texts of the queries are not shortened, because they identify a query across intervals.
-    return replace(interval, waits_s=waits_s, queries=interval.queries[:detail], queues=queues)
+    return replace(interval, waits_s=waits_s, queries=interval.queries[:detail], queues=queues, clients_s=clients_s)
 
 
 def choose_steps(since_s: int, until_s: int, now_s: int) -> range:
@@ -92,7 +136,12 @@ def choose_steps(since_s: int, until_s: int, now_s: int) -> range:
 
 def select_fullest(intervals: Iterable[ActivityInterval]) -> dict[tuple[str, int], ActivityInterval]:
     """Return, by node and start, the version of each interval that has the most samples."""
-    return {(i.node, i.start_s): i for i in sorted(intervals, key=lambda i: (i.observed_s, len(i.queries)))}
+
+    def rank(interval: ActivityInterval) -> tuple[int, int, int]:
+        missed_readings = 0 if interval.traffic is None else interval.traffic.missed_readings
+        return interval.observed_s, -missed_readings, len(interval.queries)
+
+    return {(interval.node, interval.start_s): interval for interval in sorted(intervals, key=rank)}
 
 
 def build_report(
@@ -100,10 +149,12 @@ def build_report(
 ) -> ActivityReport:
     """Sum intervals, which may include copies. Averages refer to the time in which there are samples."""
     fullest = select_fullest(intervals)
+    of_proxies = [fullest.pop((PROXIES, start_s), None) for start_s in steps]
     loads: dict[int, dict[str, float]] = {}
-    observed_s: dict[int, int] = {}
+    by_start: dict[int, list[ActivityInterval]] = defaultdict(list)
     for interval in fullest.values():
-        observed_s[interval.start_s] = max(observed_s.get(interval.start_s, 0), interval.observed_s)
+        by_start[interval.start_s].append(interval)
+    observed_s = {start_s: max(part.observed_s for part in parts) for start_s, parts in by_start.items()}
     for interval in fullest.values():
         load = loads.setdefault(interval.start_s, {})
         for wait, seconds in interval.waits_s.items():
@@ -115,6 +166,16 @@ def build_report(
     def share(name: str, seconds: int, *details: str) -> LoadShare:
         percent = 100 * seconds / sum(total.waits_s.values())
         return LoadShare(name, round(seconds / sum(observed_s.values()), 3), round(percent, 1), *details)
+
+    def slice_load(dimension: str) -> LoadSlice:
+        largest = Counter(total.clients_s.get(dimension, {})).most_common(REPORT_CLIENTS_MAX)
+        rows = {}
+        for start_s, duration_s in observed_s.items():
+            times: dict[str, int] = {}
+            for part in by_start[start_s]:
+                _add(times, part.clients_s.get(dimension, {}))
+            rows[start_s] = tuple(round(times.get(name, 0) / duration_s, 3) for name, _ in largest)
+        return LoadSlice(tuple(share(*item) for item in largest), tuple(map(rows.get, steps)))
 
     return ActivityReport(
         since_s=steps.start,
@@ -128,7 +189,36 @@ def build_report(
         ),
         queues=total.queues[:REPORT_QUEUES_MAX],
         gaps=tuple(gap for node in nodes for gap in _find_gaps(node, fullest, steps, now_s)),
+        slices={dimension: slice_load(dimension) for dimension in DIMENSIONS},
+        traffic=tuple(_summarize_traffic(interval, steps.step) for interval in of_proxies),
+        lag_bytes=tuple(_find_largest_lags(by_start[start_s]) for start_s in steps),
     )
+
+
+def _summarize_traffic(interval: ActivityInterval | None, step_s: int) -> TrafficPoint | None:
+    if interval is None or interval.traffic is None:
+        return None
+    counts = interval.traffic
+    return TrafficPoint(
+        total_per_s=round(sum(counts.buckets) / interval.observed_s, 3),
+        failed_per_s=round(counts.failed / interval.observed_s, 3),
+        percentiles_ms=tuple(_estimate_quantile_ms(counts.buckets, quantile) for quantile in (0.5, 0.95, 0.99)),
+        is_partial=counts.missed_readings > 0 or interval.observed_s < step_s,
+    )
+
+
+def _estimate_quantile_ms(buckets: Sequence[float], quantile: float) -> float | None:
+    """Estimate as Prometheus's ``histogram_quantile`` does: linearly within a bucket, and at most the last bound."""
+    rank = quantile * sum(buckets)
+    if rank == 0:
+        return None
+    lower_s = 0.0
+    for count, upper_s in zip(buckets, LATENCY_BOUNDS_S, strict=False):
+        if rank <= count:
+            return round(1000 * (lower_s + (upper_s - lower_s) * rank / count), 3)
+        rank -= count
+        lower_s = upper_s
+    return 1000 * lower_s
 
 
 def _find_gaps(

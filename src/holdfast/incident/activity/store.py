@@ -2,7 +2,7 @@
 
 An interval's start determines its slot, and every slot has the same size, so no load can make the files larger than
 `SIZE_MAX_BYTES` or displace older intervals. A slot has a header and a compressed `IntervalList` with one interval for
-each node. Nothing is synced: a torn or damaged slot fails zlib's checksum, and becomes a gap.
+each node and one for the proxies. Nothing is synced: a torn or damaged slot fails zlib's checksum, and becomes a gap.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from holdfast.incident.activity.types import (
     COARSE_STEP_S,
     FINE_STEP_S,
     MINUTE_STEP_S,
+    PROXIES,
     RETENTION_S,
     ActivityInterval,
     IntervalList,
@@ -105,11 +106,16 @@ def decode_slots(slots: bytes) -> Iterator[ActivityInterval]:
     while (start := end + _HEADER.size) <= len(slots):
         end = start + _HEADER.unpack_from(slots, end)[2]
         with contextlib.suppress(zlib.error, StoredStateError):
-            yield from IntervalList.from_json(zlib.decompress(slots[start:end])).intervals
+            stored = IntervalList.from_json(zlib.decompress(slots[start:end]))
+            yield from stored.intervals
+            if stored.proxies is not None:
+                yield stored.proxies
 
 
 def _encode(intervals: Iterable[ActivityInterval], detail: int) -> bytes:
-    return zlib.compress(IntervalList(tuple(truncate_interval(i, detail) for i in intervals)).to_json())
+    by_node = {interval.node: truncate_interval(interval, detail) for interval in intervals}
+    proxies = by_node.pop(PROXIES, None)
+    return zlib.compress(IntervalList(tuple(by_node.values()), proxies).to_json())
 
 
 def _locate(step_s: int, start_s: int) -> int:

@@ -34,6 +34,13 @@ def format_report(report: ActivityReport, fold: Fold = fold_statement) -> Iterat
     yield ""
     yield row("SESSIONS", "SHARE", "WAIT EVENT") if report.waits else "No sample shows an active session."
     yield from (row(f"{w.sessions:.2f}", f"{w.percent:.0f} %", w.name) for w in report.waits)
+    for dimension, part in report.slices.items():
+        if part.shares:
+            yield ""
+            yield row("SESSIONS", "SHARE", dimension.upper())
+        yield from (
+            row(f"{s.sessions:.2f}", f"{s.percent:.0f} %", format_name(s.name) or "(none)") for s in part.shares
+        )
     if report.queries:
         yield ""
         yield row("SESSIONS", "SHARE", "STATEMENT")

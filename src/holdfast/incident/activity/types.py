@@ -20,6 +20,10 @@ RETENTION_S: Final = {FINE_STEP_S: 3 * 3600, MINUTE_STEP_S: 7 * 86_400, COARSE_S
 STEPS_MAX: Final = 362
 """Intervals in one request: an hour of the shortest ones, and one more at each end."""
 OTHER: Final = "Other"
+PROXIES: Final = "(proxies)"
+"""The `ActivityInterval.node` of the intervals that hold the traffic of all proxies, and nothing else."""
+DIMENSIONS: Final = ("user", "application", "database")
+"""The attributes of a session by which the load is divided."""
 
 StopAction = Literal["cancel", "terminate"]
 
@@ -81,6 +85,18 @@ class QueryTime:
 
 
 @dataclass(frozen=True, slots=True)
+class TrafficCounts:
+    """The transactions that have ended at the proxies."""
+
+    buckets: tuple[float, ...] = ()
+    """Their number in each bucket of `holdfast.core.model.latency.LATENCY_BOUNDS_S`."""
+    failed: float = 0
+    """Those among them that failed through no fault of the client."""
+    missed_readings: int = 0
+    """The number of times that one proxy's part of an interval was unknown."""
+
+
+@dataclass(frozen=True, slots=True)
 class ActivityInterval:
     """The sum of one node's samples, which stand for ``observed_s`` seconds. Lists have the largest item first."""
 
@@ -91,6 +107,11 @@ class ActivityInterval:
     """The time of all active sessions, including those whose statements are not in ``queries``."""
     queries: tuple[QueryTime, ...] = ()
     queues: tuple[LockQueue, ...] = ()
+    clients_s: dict[str, dict[str, int]] = field(default_factory=dict)
+    """For each of `DIMENSIONS`, the time of the active sessions by name. Small items may be omitted."""
+    lag_bytes: dict[str, int] = field(default_factory=dict)
+    """By standby of this node, the largest sampled amount of WAL that it had not replayed."""
+    traffic: TrafficCounts | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +119,8 @@ class IntervalList(JsonRecord):
     """Intervals as they are stored, and copied between agents."""
 
     intervals: tuple[ActivityInterval, ...] = ()
+    proxies: ActivityInterval | None = None
+    """The interval of `PROXIES`. Among the others, version 0.2.0 would take it for an idle node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +144,7 @@ class StopRequest(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class LoadShare:
-    """The load of a wait event or a statement: its average active sessions, and its share of all."""
+    """The load of a wait event, a statement or a client: its average active sessions, and its share of all."""
 
     name: str
     sessions: float
@@ -129,6 +152,27 @@ class LoadShare:
     user: str = ""
     database: str = ""
     main_wait: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSlice:
+    """The largest parts of the load in one of `DIMENSIONS`. They need not add up to the whole."""
+
+    shares: tuple[LoadShare, ...]
+    series: tuple[tuple[float, ...] | None, ...]
+    """For each interval, the average active sessions in the order of ``shares``; None if no node has samples."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficPoint:
+    """The transactions of one interval at all proxies."""
+
+    total_per_s: float
+    failed_per_s: float
+    percentiles_ms: tuple[float | None, ...]
+    """The 50th, 95th and 99th percentiles of their duration; None without transactions."""
+    is_partial: bool
+    """True if a proxy or a part of the interval is not included."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,3 +200,8 @@ class ActivityReport:
     gaps: tuple[SampleGap, ...]
     problems: dict[str, str] = field(default_factory=dict)
     """By node, the reason why its own history is unavailable or incomplete."""
+    slices: dict[str, LoadSlice] = field(default_factory=dict)
+    traffic: tuple[TrafficPoint | None, ...] = ()
+    """For each interval; None if the traffic is unknown."""
+    lag_bytes: tuple[dict[str, int], ...] = ()
+    """For each interval, the largest replay lag of each standby that has a sample."""

@@ -97,8 +97,8 @@ async def test_old_data_stays_visible_with_its_age_and_is_never_healthy(page: Pa
     await page.clock.set_fixed_time(1080)
     await expect(page.locator("#hero.bad h1")).to_have_text("Last known: Primary n1 has failed")
     await expect(page.locator("#actions button")).to_have_count(0)
-    for text in ("Could not refresh since", "No sample shows"):
-        await expect(page.locator("#activity-report")).to_contain_text(text)
+    await expect(page.locator("#history")).to_contain_text("Could not refresh since")
+    await expect(page.locator("#activity.stale")).to_contain_text("No sample shows")
 
 
 async def test_poll_waits_longer_only_while_every_agent_is_slow(page: Page) -> None:

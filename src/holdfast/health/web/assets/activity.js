@@ -1,18 +1,21 @@
-// The activity card: the load of a chosen period, its lock queues, and the current sessions, which an operator can stop.
+// The stored history of a chosen period, and the current sessions, which an operator can stop.
 
-import { age, badge, byId, clock, count, duration, el, number, patch, prose, sql, timestamp } from "./dom.js";
+import { Chart, sum } from "./charts.js";
+import { age, badge, byId, bytes, clock, count, duration, el, number, patch, prose, rate, sql, timestamp } from "./dom.js";
 
 const REFRESH_MS = 5000;
 /** The types of wait event from the bottom of a bar to its top, with their colours. */
 const TONES = { CPU: "s0", IO: "s3", LWLock: "lwlock", IPC: "s1", Other: "idle", Lock: "bad" };
+const PALETTE = ["s0", "s1", "s2", "s3", "lwlock"];
+const LISTED_CHANGES_MAX = 4;
 const STOPS = {
   cancel: ["Cancel statement", "The statement fails with an error. The session stays connected."],
   terminate: ["Terminate session", "The connection is closed. Its open transaction is rolled back, and its locks are released."],
 };
 
-const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
 const soft = (...children) => el("p.soft", ...children);
 const toneOf = (wait) => TONES[wait.split(":")[0]] ?? TONES.Other;
+const nameOf = (share) => share.name || "(none)";
 const day = (s) => timestamp(s * 1000).slice(0, 10);
 const span = (since, until) => `${day(since)} ${clock(since * 1000)} to ${timestamp(until * 1000).replace(`${day(since)} `, "")}`;
 const describeClient = (s) => [s.user && `role ${s.user}`, s.database && `database ${s.database}`, s.application].filter(Boolean).join(" · ");
@@ -31,10 +34,10 @@ function renderQueue(queue, title, canStop) {
     omitted > 0 && soft(`${omitted} more are not listed.`));
 }
 
-function renderShares(title, shares, describe) {
-  const row = (share) => el("li", el("div", describe(share)),
+function renderShares(title, shares, describe, tones = []) {
+  const row = (share, i) => el("li", el("div", describe(share)),
     el("div", el("p.n", el("b", `${number(share.percent)} %`), el("span.soft", `${share.sessions.toFixed(2)} sessions`)),
-      el(`progress.${toneOf(share.main_wait || share.name)}`, { max: 100, value: share.percent, "aria-label": "Share of the load" })));
+      el(`progress.${tones[i] ?? toneOf(share.main_wait || share.name)}`, { max: 100, value: share.percent, "aria-label": "Share of the load" })));
   return el("div", el("h3", title), el("ul.shares", shares.map(row)));
 }
 
@@ -46,15 +49,47 @@ function renderMissing({ problems, gaps }) {
   return el("div", Object.entries(problems).map(([node, text]) => el("p.warn", `${node}: ${text}`)), [...new Set(gaps.map((g) => g.node))].map(describe));
 }
 
-function renderPeriod(report) {
+/** Return the load's series and rows for a `Chart`: by type of wait event, or else by the names in `slice`. */
+function chartLoad({ since_s, step_s, series: loads, gaps }, slice) {
+  const series = slice
+    ? [...slice.shares.map((share, i) => ({ name: nameOf(share), tone: PALETTE[i] })), { name: "(other)", tone: "idle" }]
+    : Object.entries(TONES).map(([name, tone]) => ({ name, tone }));
+  const rows = loads.map((load, i) => {
+    const startS = since_s + i * step_s;
+    const isPartial = gaps.some((gap) => gap.since_s <= startS && startS < gap.until_s);
+    const total = sum(Object.values(load ?? {}));
+    if (!load || (isPartial && !total)) return null; // idle standbys say nothing about a primary without samples
+    const values = slice ? [...slice.series[i], Math.max(0, total - sum(slice.series[i]))] : series.map(({ name }) => load[name] ?? 0);
+    return { values, isPartial };
+  });
+  return { series, rows };
+}
+
+/** Return the series and rows of each chart, by the ID of its card. An agent of version 0.2.0 sends only the load. */
+function chartReport(report, slice) {
+  const { traffic = [], lag_bytes: lags = [] } = report;
+  const name = (names, tones = PALETTE) => names.map((name, i) => ({ name, tone: tones[i % tones.length] }));
+  const select = (getValues) => traffic.map((point) => point && { values: getValues(point), isPartial: point.is_partial });
+  const standbys = [...new Set(lags.flatMap(Object.keys))].sort();
+  return {
+    throughput: { series: name(["all", "failed"], ["s0", "bad"]), rows: select((point) => [point.total_per_s, point.failed_per_s]) },
+    latency: { series: name(["p50", "p95", "p99"]), rows: select((point) => point.percentiles_ms) },
+    lag: { series: name(standbys), rows: lags.map((lag) => (Object.keys(lag).length ? { values: standbys.map((node) => lag[node] ?? null) } : null)) },
+    activity: chartLoad(report, slice),
+  };
+}
+
+function renderPeriod(report, dimension) {
+  const slice = report.slices?.[dimension];
   const title = (q) => [el("b", `Up to ${count(q.waiting, "session")} waited on ${q.node}`), el("span.soft", ` · ${span(q.first_s, q.last_s)}`)];
   if (!report.waits.length) return [renderMissing(report), el("p", report.series.some(Boolean) ? "No sample shows an active session." : "There are no samples of this period.")];
   return [
     renderMissing(report),
+    el("div.loads",
+      slice ? renderShares(`Load by ${dimension}`, slice.shares, (share) => el("bdi", nameOf(share)), PALETTE) : renderShares("Load by wait event", report.waits, (w) => w.name),
+      renderShares("Load by query", report.queries, (q) => [sql(q.name), soft(`${describeClient(q)} · mostly ${q.main_wait}`)])),
     el("h3", "Lock queues in this period"),
     el("div", report.queues.length ? report.queues.map((q) => renderQueue(q, title(q), false)) : soft("No sample shows a lock queue.")),
-    el("div.loads", renderShares("Load by wait event", report.waits, (w) => w.name),
-      renderShares("Load by query", report.queries, (q) => [sql(q.name), soft(`${describeClient(q)} · mostly ${q.main_wait}`)])),
   ];
 }
 
@@ -111,16 +146,32 @@ export class Activity {
   #loadedAt = null;
   #requests = 0;
   #timer;
+  #charts;
+  #origin;
+  #incidents;
 
   constructor(client) {
     this.client = client;
-    this.plot = this.#createPlot(byId("activity-plot"));
+    const onZoom = (period) => this.#select(period);
+    this.#charts = {
+      throughput: new Chart("throughput", { onZoom, format: rate, minTop: 4 }),
+      latency: new Chart("latency", { onZoom, format: duration, isLogarithmic: true }),
+      lag: new Chart("lag", { onZoom, format: bytes, minTop: 4096, isBinary: true }),
+      activity: new Chart("activity", { onZoom, isStacked: true }),
+    };
+    byId("activity-slice").onchange = () => this.#render();
     byId("activity-period").onchange = byId("activity-at").onchange = () => this.#select(null);
     byId("activity-reset").onclick = () => {
       if (!this.#zoom) byId("activity-at").value = "";
       this.#select(null);
     };
     this.#select(null);
+  }
+
+  /** Follow a poll. A request to the previous agent may hang, so it is repeated at the present one. */
+  update() {
+    if (this.client.isConnected && this.client.origin !== this.#origin) this.#load();
+    if (this.client.sections.incidents?.data !== this.#incidents) this.#render();
   }
 
   #select(zoom) {
@@ -136,6 +187,7 @@ export class Activity {
     clearTimeout(this.#timer);
     if (!byId("activity")) return; // signed out
     const request = ++this.#requests;
+    this.#origin = this.client.origin;
     const length = Number(byId("activity-period").value);
     const now = Math.ceil(Date.now() / 1000);
     const end = byId("activity-at").value ? byId("activity-at").valueAsNumber / 1000 + length / 2 : now;
@@ -145,87 +197,29 @@ export class Activity {
     const isFinal = report && until < now - 60 && !Object.keys(report.problems).length;
     // A long period takes longer to sum, and changes less.
     if (!isFinal) this.#timer = setTimeout(() => this.#load(), report && until - since > 900 ? 12 * REFRESH_MS : REFRESH_MS);
-    if (!report && this.#loadedAt) {
-      const warning = el("p.warn", `Could not refresh since ${timestamp(this.#loadedAt)}: `, message);
-      return patch(byId("activity-report"), warning, renderPeriod(this.#report));
-    }
+    const isStale = !report && this.#loadedAt !== null;
+    patch(byId("history-error"), !report && [`Could not refresh${isStale ? ` since ${timestamp(this.#loadedAt)}` : ""}: `, message]);
+    Object.keys(this.#charts).forEach((id) => byId(id).classList.toggle("stale", isStale));
+    if (isStale) return;
     this.#loadedAt = report ? now * 1000 : null;
     this.#report = report;
     patch(byId("activity-span"), report && span(report.since_s, report.until_s));
-    patch(byId("activity-report"), report ? renderPeriod(report) : el("p.warn", "Could not refresh: ", message));
-    byId("activity-plot").hidden = !report;
-    const sum = (load) => Object.values(load ?? {}).reduce((a, b) => a + b, 0);
-    if (report) this.plot.setData([report.series.map((_, i) => report.since_s + (i + 0.5) * report.step_s), report.series.map(sum)]);
-    this.#renderLegend();
+    this.#render();
   }
 
-  #renderLegend() {
+  #render() {
     const report = this.#report;
-    const index = this.plot?.cursor.idx;
-    const load = report?.series[index];
-    const item = ([kind, tone]) => el("li", el(`span.chip.${tone}`), kind, load && el("b", ` ${number(load[kind] ?? 0, 1)}`));
-    patch(byId("activity-legend"), report && [Object.entries(TONES).map(item), el("li", el("span.chip.gap"), "No samples"),
-      el("li", load === undefined ? "Drag to zoom in" : `at ${timestamp((report.since_s + index * report.step_s) * 1000)}`)]);
-  }
-
-  /** Draw the stacked bars. An interval without samples is hatched, and one that lacks some has a hatched top. */
-  #draw(u) {
-    if (!this.#report) return;
-    const { since_s, step_s, series, gaps } = this.#report;
-    const { ctx, bbox } = u;
-    const x = (s) => Math.round(u.valToPos(s, "x", true));
-    const y = (value) => Math.round(u.valToPos(value, "y", true));
-    const missing = new Path2D();
-    ctx.save();
-    series.forEach((load, i) => {
-      const left = x(since_s + i * step_s);
-      const width = x(since_s + (i + 1) * step_s) - left;
-      if (!load) return missing.rect(left, bbox.top, width, bbox.height);
-      let base = 0;
-      for (const [kind, tone] of Object.entries(TONES).filter(([kind]) => load[kind])) {
-        ctx.fillStyle = color(tone);
-        ctx.fillRect(left, y(base + load[kind]), width > 4 ? width - 1 : width, y(base) - y(base + load[kind]));
-        base += load[kind];
-      }
-    });
-    gaps.forEach((gap) => missing.rect(x(gap.since_s), bbox.top, x(gap.until_s) - x(gap.since_s), bbox.height / 12));
-    ctx.clip(missing);
-    ctx.beginPath();
-    for (let left = bbox.left - bbox.height; left < bbox.left + bbox.width; left += 8 * devicePixelRatio) {
-      ctx.moveTo(left, bbox.top + bbox.height);
-      ctx.lineTo(left + bbox.height, bbox.top);
-    }
-    Object.assign(ctx, { strokeStyle: color("edge"), lineWidth: devicePixelRatio, globalAlpha: 0.45 }).stroke();
-    ctx.restore();
-  }
-
-  #createPlot(target) {
-    const size = () => ({ width: Math.max(200, target.clientWidth), height: 190 });
-    const axis = { stroke: () => color("soft"), font: "11px system-ui, sans-serif", ticks: { show: false }, grid: { stroke: () => color("grid"), width: 1 } };
-    const label = (s, step) => (step >= 21_600 ? timestamp(s * 1000).slice(5, 16) : clock(s * 1000).slice(0, step >= 60 ? 5 : 8));
-    const zoomIn = (u) => {
-      const { left, width } = u.select;
-      u.setSelect({ width: 0, height: 0 }, false);
-      if (width > 3) this.#select([Math.floor(u.posToVal(left, "x")), Math.ceil(u.posToVal(left + width, "x"))]);
-    };
-    const plot = new uPlot({
-      ...size(),
-      padding: [8, 26, 0, 0],
-      legend: { show: false },
-      cursor: { y: false, drag: { setScale: false }, points: { show: false } },
-      hooks: { draw: [(u) => this.#draw(u)], setCursor: [() => this.#renderLegend()], setSelect: [zoomIn] },
-      scales: {
-        x: { time: false, range: () => [this.#report?.since_s ?? null, this.#report?.until_s ?? null] },
-        y: { range: (_, min, max) => [0, Math.max(1, 1.15 * (max ?? 0))] },
-      },
-      series: [{}, { paths: () => null, points: { show: false } }],
-      axes: [
-        { ...axis, size: 24, space: 80, incrs: [10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400, 259_200], values: (_, ticks, i, space, step) => ticks.map((s) => label(s, step)) },
-        { ...axis, size: 40, space: 30 },
-      ],
-    }, [[], []], target);
-    new ResizeObserver(() => plot.setSize(size())).observe(target);
-    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => plot.redraw());
-    return plot;
+    const { since_s, until_s, step_s } = report ?? {};
+    const dimension = byId("activity-slice").value;
+    this.#incidents = this.client.sections.incidents?.data;
+    const changes = (this.#incidents?.changes ?? []).filter(({ at_ms }) => since_s * 1000 <= at_ms && at_ms <= until_s * 1000);
+    const describe = ({ at_ms, kind, primary }) => el("li", el("span.chip.change"), el("b", kind, primary && ` to ${primary}`), ` at ${timestamp(at_ms)}`);
+    patch(byId("history-changes"), changes.slice(-LISTED_CHANGES_MAX).map(describe),
+      changes.length > LISTED_CHANGES_MAX && el("li", `and ${changes.length - LISTED_CHANGES_MAX} earlier`),
+      !this.#incidents?.changes && el("li", "Failovers are not marked yet"),
+      el("li", el("span.chip.gap"), "no samples"), el("li", "Drag across a chart to zoom in"));
+    patch(byId("activity-report"), report && renderPeriod(report, dimension));
+    const views = report && chartReport(report, report.slices?.[dimension]);
+    for (const [id, chart] of Object.entries(this.#charts)) chart.show({ since_s, until_s, step_s, changes, series: [], rows: [], ...views?.[id] });
   }
 }

@@ -1,134 +1,148 @@
-// Time series that the page has collected since it was opened. Prometheus stores the real history.
+// Charts of an activity report. They share its period, hatch the times without samples, and mark changes of the primary.
 
-import { byId, bytes, clock, duration, el, rate } from "./dom.js";
+import { byId, clock, el, number, patch, timestamp } from "./dom.js";
 
-const [MIN_WINDOW_S, MAX_WINDOW_S] = [60, 900];
-/** Samples further apart than this are not joined by a line. */
-const MAX_GAP_S = 5;
 const DASHES = [[], [6, 3], [2, 3]];
+const TIME_STEPS_S = [10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400, 259_200];
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
+const formatTime = (s, stepS) => (stepS >= 21_600 ? timestamp(s * 1000).slice(5, 16) : clock(s * 1000).slice(0, stepS >= 60 ? 5 : 8));
 
-/** Estimate a quantile in milliseconds as Prometheus does: linearly within its bucket, and at most the last bound. */
-export function quantile(q, boundsS, counts) {
-  let rank = q * counts.reduce((sum, n) => sum + n, 0);
-  if (!rank) return null;
-  for (const [i, bound] of boundsS.entries()) {
-    const lower = boundsS[i - 1] ?? 0;
-    if (rank <= counts[i]) return 1000 * (lower + ((bound - lower) * rank) / counts[i]);
-    rank -= counts[i];
-  }
-  return 1000 * boundsS.at(-1);
-}
+export const sum = (values) => values.reduce((a, b) => a + b, 0);
 
-/** Return the increase of the counters between two samples, or null. A proxy that has restarted is left out. */
-export function subtract(now, before) {
-  let total = null;
-  for (const proxy of now) {
-    const earlier = before.find(({ name }) => name === proxy.name);
-    if (!proxy.counts || !earlier?.counts || proxy.counts.some((n, i) => n < earlier.counts[i])) continue;
-    total ??= { boundsS: proxy.bounds_s, counts: proxy.counts.map(() => 0), failed: 0 };
-    proxy.counts.forEach((n, i) => (total.counts[i] += n - earlier.counts[i]));
-    total.failed += proxy.failed - earlier.failed;
-  }
-  return total;
-}
+export class Chart {
+  /**
+   * The period (`since_s`, `until_s`, `step_s`), the `changes` of the primary, the `series` (`name`, `tone`), and for each
+   * interval a row: null without samples, or `values` in the order of the series, and `isPartial`.
+   */
+  #view = { series: [], rows: [], changes: [] };
+  #options;
+  #legend;
+  #plot;
 
-class Chart {
-  /** Pairs of a time in seconds and the values by series. */
-  points = [];
-  names = [];
-
-  constructor(id, format, { isLogarithmic = false, minTop = 1 } = {}) {
-    Object.assign(this, { id, format, isLogarithmic, minTop, target: byId(id).querySelector(".plot") });
-    this.target.setAttribute("role", "img");
-    this.target.setAttribute("aria-label", `Chart of ${id} over time. The current values precede it.`);
-    new ResizeObserver(() => this.plot?.setSize(this.size)).observe(this.target);
-    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.plot?.redraw());
+  constructor(id, options) {
+    this.#options = { format: (value) => number(value, 2), minTop: 1, ...options };
+    this.#legend = byId(id).querySelector(".legend");
+    this.#plot = this.#createPlot(byId(id).querySelector(".plot"));
   }
 
-  get size() {
-    return { width: this.target.clientWidth, height: 150 };
+  show(view) {
+    this.#view = view;
+    // The plot needs only the height of each row. The series are drawn here, because their number changes.
+    const measure = this.#options.isStacked ? sum : (values) => Math.max(0, ...values) || null;
+    this.#plot.setData([view.rows.map((_, i) => view.since_s + (i + 0.5) * view.step_s), view.rows.map((row) => row && measure(row.values))]);
+    this.#renderLegend();
   }
 
-  add(atMs, values) {
-    const [atS, lastS] = [atMs / 1000, this.points.at(-1)?.[0]];
-    if (atS - lastS > MAX_GAP_S) this.points.push([lastS + 1, {}]);
-    this.points = [...this.points.filter(([s]) => s > atS - MAX_WINDOW_S && s < atS), [atS, values]];
-    const names = Object.keys(values);
-    if (names.length && names.join() !== this.names.join()) this.#create(names);
+  /** Show the values under the pointer, or else the last ones, with their time. */
+  #renderLegend() {
+    const { since_s, step_s, series, rows } = this.#view;
+    const index = this.#plot?.cursor.idx ?? rows.findLastIndex(Boolean);
+    const row = rows[index];
+    const item = ({ name, tone }, i) =>
+      el("li", el(this.#options.isStacked ? `span.chip.${tone}` : `span.swatch.${tone}.dash${i % 3}`), el("bdi", name), row && el("b", ` ${this.#options.format(row.values[i])}`));
+    const state = !row ? "no samples" : row.isPartial ? "incomplete" : "";
+    patch(this.#legend, series.map(item), el("li.time", state, index >= 0 && rows.length > 0 && ` at ${formatTime(since_s + index * step_s, step_s > 60 ? Infinity : step_s)}`));
   }
 
-  draw() {
-    this.plot?.setData([this.points.map(([s]) => s), ...this.names.map((n) => this.points.map(([, v]) => v[n] ?? null))]);
+  #draw(u) {
+    const { since_s, step_s } = this.#view;
+    const x = (index) => Math.round(u.valToPos(since_s + index * step_s, "x", true));
+    const y = (value) => Math.round(u.valToPos(value, "y", true));
+    for (const layer of [this.#drawGaps, this.#options.isStacked ? this.#drawBars : this.#drawLines, this.#drawChanges]) {
+      u.ctx.save();
+      layer.call(this, u, x, y);
+      u.ctx.restore();
+    }
   }
 
-  #tone(name, i) {
-    return name === "failed" ? "bad" : `s${i % 4}`;
+  /** Hatch an interval without samples, and the top of one that lacks some. */
+  #drawGaps({ ctx, bbox }, x) {
+    const missing = new Path2D();
+    this.#view.rows.forEach((row, i) => {
+      if (!row || row.isPartial) missing.rect(x(i), bbox.top, x(i + 1) - x(i), row ? bbox.height / 12 : bbox.height);
+    });
+    ctx.clip(missing);
+    ctx.beginPath();
+    for (let left = bbox.left - bbox.height; left < bbox.left + bbox.width; left += 8 * devicePixelRatio) {
+      ctx.moveTo(left, bbox.top + bbox.height);
+      ctx.lineTo(left + bbox.height, bbox.top);
+    }
+    Object.assign(ctx, { strokeStyle: color("edge"), lineWidth: devicePixelRatio, globalAlpha: 0.45 }).stroke();
   }
 
-  /** Return the values under the pointer, or else the newest ones. */
-  renderLegend() {
-    const pointed = this.points[this.plot?.cursor.idx];
-    const values = (pointed ?? this.points.at(-1))?.[1] ?? {};
-    const item = (name, i) =>
-      el("li", el(`span.swatch.${this.#tone(name, i)}.dash${i % 3}`), `${name} `, el("b", this.format(values[name])));
-    return el("ul.legend", this.names.map(item), pointed && el("li", `at ${clock(pointed[0] * 1000)}`));
+  #drawBars({ ctx }, x, y) {
+    const colors = this.#view.series.map(({ tone }) => color(tone));
+    this.#view.rows.forEach((row, i) => {
+      const width = x(i + 1) - x(i);
+      let base = 0;
+      row?.values.forEach((value, n) => {
+        ctx.fillStyle = colors[n];
+        ctx.fillRect(x(i), y(base + value), width > 4 ? width - 1 : width, y(base) - y(base + value));
+        base += value;
+      });
+    });
   }
 
-  #create(names) {
-    this.plot?.destroy();
-    this.names = names;
-    const axis = { stroke: () => color("soft"), font: "11px system-ui, sans-serif", ticks: { show: false } };
-    axis.grid = { stroke: () => color("grid"), width: 1 };
-    const power = (round, value) => 10 ** round(Math.log10(value));
-    const y = this.isLogarithmic
-      ? { distr: 3, range: (_, min, max) => [power(Math.floor, Math.min(min ?? 1, 1)), power(Math.ceil, Math.max(max ?? 0, 10))] }
-      : { range: (_, min, max) => [0, Math.max(this.minTop, 1.1 * (max ?? 0))] };
-    const decades = { splits: (_, i, min, max) => [1e-3, 0.01, 0.1, 1, 10, 100, 1e3, 1e4, 1e5].filter((v) => v >= min && v <= max), filter: (_, s) => s };
-    const steps = this.format === bytes && { incrs: Array.from({ length: 50 }, (_, i) => 2 ** i) };
-    const visibleRange = (_, min) => {
-      const nowS = Date.now() / 1000;
-      return [Math.max(nowS - MAX_WINDOW_S, Math.min(min ?? nowS, nowS - MIN_WINDOW_S)), nowS];
+  /** Draw a step for each interval, so that no line crosses a gap and a single value is visible. */
+  #drawLines({ ctx }, x, y) {
+    this.#view.series.forEach(({ tone }, n) => {
+      const values = this.#view.rows.map((row) => row?.values[n] ?? null);
+      ctx.beginPath();
+      values.forEach((value, i) => {
+        if (value === null) return;
+        if (values[i - 1] === null) ctx.moveTo(x(i), y(value));
+        else ctx.lineTo(x(i), y(value));
+        ctx.lineTo(x(i + 1), y(value));
+      });
+      ctx.setLineDash(DASHES[n % 3].map((length) => length * devicePixelRatio));
+      Object.assign(ctx, { strokeStyle: color(tone), lineWidth: 1.75 * devicePixelRatio }).stroke();
+    });
+  }
+
+  #drawChanges(u) {
+    const { ctx, bbox } = u;
+    Object.assign(ctx, { fillStyle: color("ink"), font: `600 ${11 * devicePixelRatio}px system-ui, sans-serif`, textAlign: "left", textBaseline: "top" });
+    let freeFrom = 0;
+    for (const { at_ms, kind } of this.#view.changes) {
+      const position = Math.round(u.valToPos(at_ms / 1000, "x", true));
+      ctx.fillRect(position, bbox.top - 4 * devicePixelRatio, devicePixelRatio, bbox.height + 4 * devicePixelRatio);
+      const { width } = ctx.measureText(`${kind} `);
+      const left = Math.min(position - width / 2, ctx.canvas.width - width);
+      if (left < freeFrom) continue;
+      ctx.fillText(kind, left, devicePixelRatio);
+      freeFrom = left + width;
+    }
+  }
+
+  #createPlot(target) {
+    const { format, minTop, isLogarithmic, isBinary, onZoom } = this.#options;
+    const size = () => ({ width: Math.max(200, target.clientWidth), height: Math.max(100, target.clientHeight) });
+    const axis = { stroke: () => color("soft"), font: "11px system-ui, sans-serif", ticks: { show: false }, grid: { stroke: () => color("grid"), width: 1 } };
+    const y = isLogarithmic
+      ? { distr: 3, range: (_, min, max) => [0.1, 10 ** Math.ceil(Math.log10(Math.max(max ?? 0, 10)))] }
+      : { range: (_, min, max) => [0, Math.max(minTop, 1.15 * (max ?? 0))] };
+    const decades = isLogarithmic && { splits: (_, i, min, max) => [0.1, 1, 10, 100, 1e3, 1e4].filter((v) => v <= max), filter: (_, s) => s };
+    const powersOfTwo = isBinary && { incrs: Array.from({ length: 50 }, (_, i) => 2 ** i) };
+    const zoomIn = (u) => {
+      const { left, width } = u.select;
+      u.setSelect({ width: 0, height: 0 }, false);
+      if (width > 3) onZoom([Math.floor(u.posToVal(left, "x")), Math.ceil(u.posToVal(left + width, "x"))]);
     };
-    const line = (name, i) => ({ stroke: () => color(this.#tone(name, i)), width: 1.75, dash: DASHES[i % 3], points: { show: false } });
-    const options = {
-      ...this.size,
-      padding: [8, 26, 0, 0],
+    const plot = new uPlot({
+      ...size(),
+      padding: [18, 26, 0, 0],
       legend: { show: false },
-      cursor: { y: false, drag: { x: false }, points: { show: false } },
-      hooks: { setCursor: [() => dispatchEvent(new Event("chartcursor"))] },
-      scales: { x: { time: false, range: visibleRange }, y },
-      series: [{}, ...names.map(line)],
+      cursor: { y: false, drag: { setScale: false }, points: { show: false } },
+      hooks: { draw: [(u) => this.#draw(u)], setCursor: [() => this.#renderLegend()], setSelect: [zoomIn] },
+      scales: { x: { time: false, range: () => [this.#view.since_s ?? null, this.#view.until_s ?? null] }, y },
+      series: [{}, { paths: () => null, points: { show: false } }],
       axes: [
-        { ...axis, size: 24, space: 72, incrs: [15, 30, 60, 120, 300, 600], values: (_, ticks) => ticks.map((s) => clock(s * 1000)) },
-        { ...axis, size: 56, space: 26, values: (_, ticks) => ticks.map(this.format), ...steps, ...(this.isLogarithmic && decades) },
+        { ...axis, size: 24, space: 72, incrs: TIME_STEPS_S, values: (_, ticks, i, space, stepS) => ticks.map((s) => formatTime(s, stepS)) },
+        { ...axis, size: 56, space: 26, values: (_, ticks) => ticks.map((value) => format(value)), ...powersOfTwo, ...decades },
       ],
-    };
-    this.plot = new uPlot(options, [[], ...names.map(() => [])], this.target);
-  }
-}
-
-export class History {
-  throughput = new Chart("throughput", rate, { minTop: 4 });
-  latency = new Chart("latency", duration, { isLogarithmic: true });
-  lag = new Chart("lag", bytes, { minTop: 4096 });
-  #last = {};
-
-  /** Add the samples that are new, and draw the charts. */
-  update({ traffic, status }) {
-    const before = this.#last.traffic;
-    if (traffic?.data && before?.data && traffic.at > before.at) {
-      const [delta, seconds] = [subtract(traffic.data, before.data), (traffic.at - before.at) / 1000];
-      const total = delta?.counts.reduce((sum, n) => sum + n, 0);
-      const percentiles = [50, 95, 99].map((p) => [`p${p}`, delta && quantile(p / 100, delta.boundsS, delta.counts)]);
-      this.throughput.add(traffic.at, { all: delta && total / seconds, failed: delta && delta.failed / seconds });
-      this.latency.add(traffic.at, Object.fromEntries(percentiles));
-    }
-    if (status?.data && status.at > (this.#last.status?.at ?? 0)) {
-      const shown = status.data.nodes.filter((node) => node.lag_bytes !== null || this.lag.names.includes(node.name));
-      this.lag.add(status.at, Object.fromEntries(shown.map((node) => [node.name, node.lag_bytes])));
-    }
-    this.#last = { traffic: { ...traffic }, status: { ...status } };
-    for (const chart of [this.throughput, this.latency, this.lag]) chart.draw();
+    }, [[], []], target);
+    new ResizeObserver(() => plot.setSize(size())).observe(target);
+    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => plot.redraw());
+    return plot;
   }
 }

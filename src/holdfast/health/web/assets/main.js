@@ -2,7 +2,6 @@
 
 import { Actions } from "./actions.js";
 import { Activity, confirmStop, renderSessions } from "./activity.js";
-import { History } from "./charts.js";
 import { Client } from "./client.js";
 import { age, badge, byId, el, patch, prose } from "./dom.js";
 import * as views from "./views.js";
@@ -10,15 +9,12 @@ import * as views from "./views.js";
 const POLL_INTERVAL_MS = 1000;
 const RETRY_DELAY_MS = 300;
 
-const history = new History();
 /** By element ID: the title, a subtitle, the section that has the data, and the view. */
 const CARDS = {
+  ramp: ["Traffic after the promotion", "", "traffic", views.renderRamp],
   findings: ["Findings", "", "findings", views.renderFindings],
   topology: ["Topology", "", "status", views.renderTopology],
   readiness: ["Failover readiness", "if the primary failed now", "readiness", views.renderReadiness],
-  throughput: ["Throughput", "transactions per second", "traffic", () => history.throughput.renderLegend()],
-  latency: ["Latency", "per transaction, at the proxies", "traffic", () => history.latency.renderLegend()],
-  lag: ["Replication lag", "WAL behind the primary", "status", () => history.lag.renderLegend()],
   slo: ["Objectives", "error budget", "slo", views.renderSlo],
   backups: ["Backups", "", "status", views.renderBackups],
   throttled: ["Throttled queries and limits", "", "status", views.renderThrottled],
@@ -41,12 +37,12 @@ function renderCard(client, id) {
   byId(id).classList.toggle("stale", isStale);
   const ageText = data && age(client.measureAgeMs(name));
   const note = isStale ? badge("warn", `Stale: ${ageText}`) : el("span.soft", [subtitle, ageText].filter(Boolean).join(" · "));
-  patch(byId(id).querySelector(":scope:has(.plot) > div") ?? byId(id),
-    el("div.title", el("h2", title), note), el("div", error && el("p.warn", "Could not refresh: ", error)), el("div", body));
+  patch(byId(id), el("div.title", el("h2", title), note), el("div", error && el("p.warn", "Could not refresh: ", error)), el("div", body));
 }
 
 function render(client, actions) {
   Object.keys(CARDS).forEach((id) => renderCard(client, id));
+  byId("ramp").hidden = !client.sections.traffic?.data?.some(views.isRamping);
   const health = views.assess(client);
   byId("hero").className = health[0];
   patch(byId("headline"), views.renderHeadline(health));
@@ -81,7 +77,7 @@ function openReport(client, incident) {
 async function run(client) {
   const actions = new Actions(client);
   [byId("login").hidden, byId("console").hidden] = [true, false];
-  new Activity(client);
+  const activity = new Activity(client);
   addEventListener("click", ({ target }) => {
     const { action, report, stop, session, signOut: isLeaving } = target.closest("button")?.dataset ?? {};
     if (action) actions.open(action);
@@ -90,11 +86,10 @@ async function run(client) {
     if (isLeaving !== undefined) signOut();
   });
   const isSignedIn = () => byId("console") !== null;
-  addEventListener("chartcursor", () => isSignedIn() && ["throughput", "latency", "lag"].forEach((id) => renderCard(client, id)));
   const refresh = () => {
     if (!isSignedIn()) return;
-    history.update(client.sections);
     render(client, actions);
+    activity.update();
   };
   refresh();
   setInterval(refresh, POLL_INTERVAL_MS); // data also becomes stale while a poll hangs

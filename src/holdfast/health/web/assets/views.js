@@ -113,14 +113,62 @@ function renderProxy(record, s, client) {
     proxy && soft(proxy.problem || `${count(proxy.clients, "client")} · ${number(proxy.held)} held`));
 }
 
+/** Render a virtual address. Only the answer of a proxy shows that its host holds the address, or does not. */
+function renderVirtualAddress(address, s, client) {
+  const proxies = s.proxies.filter((record) => record.virtual_write_address === address).map(({ name }) => ({
+    host: s.components.find((c) => c.kind === "proxy" && c.name === name)?.host || name,
+    state: client.sections.traffic?.data?.find((proxy) => proxy.name === name)?.virtual_address,
+  }));
+  const holders = proxies.filter(({ state }) => state?.is_holder).map(({ host }) => host);
+  const faults = s.components.filter((c) => c.kind === "virtual address service" && c.problem && proxies.some(({ host }) => host === c.host));
+  const state = holders.length ? [holders.length > 1 ? "bad" : faults.length ? "warn" : "good", `on ${holders.join(", ")}`]
+    : proxies.every(({ state }) => state) ? ["bad", "no holder"] : ["idle", "not observed"];
+  return el("li.box", el("div", el("b", address), stateBadge(state, client.isFresh("traffic") || !client.sections.traffic?.data)), faults.map((c) => soft(`${c.host}: ${c.problem}`)));
+}
+
+function renderEtcd(client) {
+  const { data, error } = client.sections.etcd ?? {};
+  if (!data?.length) return el("li.box.empty", error ?? "not observed");
+  return data.map(({ name, state, is_learner }) => el("li.box", el("div", el("b", name),
+    stateBadge([state === "healthy" ? "good" : is_learner ? "idle" : "bad", state], client.isFresh("etcd"))), is_learner && soft("learner")));
+}
+
+export const isRamping = ({ admission }) => Boolean(admission?.shed || admission?.ramp);
+
+/** Render the progress of shedding and of the ramp. Each proxy has its own, and the least advanced one is shown. */
+export function renderRamp(proxies) {
+  const list = (key) => proxies.map(({ admission }) => admission?.[key]).filter(Boolean);
+  const sheds = list("shed").sort((a, b) => a.since_ms - b.since_ms);
+  const ramps = list("ramp").sort((a, b) => a.percent - b.percent || a.since_ms - b.since_ms);
+  const render = (title, states, detail) => {
+    const { since_ms, min_duration_s, percent } = states[0];
+    const elapsed = duration(1000 * Math.ceil(since_ms / 1000));
+    return el("div.objective", el("div", el("b", title), el("span.n", min_duration_s ? `${elapsed} of at least ${duration(1000 * min_duration_s)}` : `for ${elapsed}`)),
+      el("progress.warn", { value: min_duration_s ? since_ms / (1000 * min_duration_s) : percent / 100, "aria-label": title }),
+      soft(detail, proxies.length > 1 && ` · at ${states.length} of ${proxies.length} proxies`));
+  };
+  const [shed] = sheds;
+  const [ramp] = ramps;
+  return [
+    el("div.stages",
+      shed && render(`Shedding class ${shed.classes.join(", ")}`, sheds, `${count(sheds.reduce((total, { rejected }) => total + rejected, 0), "request")} rejected`),
+      ramp && render(`Ramp ${ramp.held ? "held " : ""}at ${ramp.percent} %`, ramps, `Limit of ${count(ramp.limit, "concurrent statement")}`)),
+    el("p", prose("To admit all traffic now, run `holdfast traffic ramp end`.")),
+  ];
+}
+
 export function renderTopology(s, client) {
   const column = (title, boxes) => el("div", el("h3", title), el("ul", boxes.length ? boxes : el("li.box.empty", "none")));
   const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === (s.primary ?? s.relay)) === isPrimary).map((node) => renderNode(node, s, client.isFresh("status")));
   const votes = s.voters.filter((voter) => voter.would_fail_over).length;
   const witness = (name) => stateBadge(s.voters.find((v) => v.name === name)?.health_status ? ["good", `${name} votes`] : ["warn", `${name} has no assessment`], client.isFresh("status"));
+  const row = (id, title, boxes) => el("div.members", { id }, el("h3", title), el("ul", boxes));
+  const addresses = [...new Set(s.proxies.map((proxy) => proxy.virtual_write_address).filter(Boolean))];
   return [
+    addresses.length > 0 && row("virtual-address", "Virtual address", addresses.map((address) => renderVirtualAddress(address, s, client))),
     el("div.topology", column("Proxies", s.proxies.map((proxy) => renderProxy(proxy, s, client))), column(s.relay ? "Relay" : "Primary", nodes(true)),
       column(s.primary || s.relay ? "Standbys" : "Nodes", nodes(false))),
+    row("etcd", "etcd members", renderEtcd(client)),
     facts([
       s.region && ["Regions", !client.isFresh("status") && "Last known: ", describeRegion(s.region)],
       !isFollowing(s) && ["Quorum", prose(s.durability ?? "unknown")],
