@@ -52,7 +52,7 @@ class Console:
             const legends = new Set();
             area.dispatchEvent(new MouseEvent("mouseenter"));
             const { left, right, top } = area.getBoundingClientRect();
-            for (let x = left + 2; x < right; x += 2) {
+            for (let x = left + 2; x < right; x += 1) {
                 area.dispatchEvent(new MouseEvent("mousemove", { clientX: x, clientY: top + 20, movementX: 2 }));
                 legends.add([...card.querySelectorAll(".legend li")].map((item) => item.textContent.trim()).join("; "));
             }

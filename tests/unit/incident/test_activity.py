@@ -123,3 +123,10 @@ def test_slices_keep_the_largest_clients_among_many_and_lag_keeps_its_peak(tmp_p
     (line,) = (line for line in render_activity_markdown(report) if "<img>" in line)
     assert "[2J" in line
     assert line.isprintable()
+
+
+def test_newest_interval_of_an_idle_standby_is_incomplete_without_the_primary() -> None:
+    intervals = [build_interval(0), ActivityInterval("n2", 0, 10), ActivityInterval("n2", 10, 5)]
+    report = build_report(intervals, ["n1", "n2"], range(0, 20, 10), 15)
+    assert not report.gaps
+    assert report.lacks_node == (False, True)

@@ -189,6 +189,7 @@ def build_report(
         ),
         queues=total.queues[:REPORT_QUEUES_MAX],
         gaps=tuple(gap for node in nodes for gap in _find_gaps(node, fullest, steps, now_s)),
+        lacks_node=tuple(any((node, start_s) not in fullest for node in nodes) for start_s in steps),
         slices={dimension: slice_load(dimension) for dimension in DIMENSIONS},
         traffic=tuple(_summarize_traffic(interval, steps.step) for interval in of_proxies),
         lag_bytes=tuple(_find_largest_lags(by_start[start_s]) for start_s in steps),

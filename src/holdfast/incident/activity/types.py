@@ -200,6 +200,8 @@ class ActivityReport:
     gaps: tuple[SampleGap, ...]
     problems: dict[str, str] = field(default_factory=dict)
     """By node, the reason why its own history is unavailable or incomplete."""
+    lacks_node: tuple[bool, ...] = ()
+    """For each interval, True if a node has no sample. Unlike ``gaps``, this includes the last seconds."""
     slices: dict[str, LoadSlice] = field(default_factory=dict)
     traffic: tuple[TrafficPoint | None, ...] = ()
     """For each interval; None if the traffic is unknown."""

@@ -11,10 +11,10 @@ from aiohttp import web
 from playwright.async_api import Page, async_playwright, expect
 
 from holdfast.cluster.ops.status import NodeStatus, read_status
-from holdfast.core.model.topology import ClusterTopology
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.health.checks.types import HealthReport
 from holdfast.health.web.site import build_site
-from holdfast.incident.activity.types import ActivityReport
+from holdfast.incident.activity.types import ActivityReport, SampleGap
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 from holdfast_lab.memory_dcs import MemoryDcs
@@ -99,6 +99,35 @@ async def test_old_data_stays_visible_with_its_age_and_is_never_healthy(page: Pa
     await expect(page.locator("#actions button")).to_have_count(0)
     await expect(page.locator("#history")).to_contain_text("Could not refresh since")
     await expect(page.locator("#activity.stale")).to_contain_text("No sample shows")
+
+
+async def test_only_observed_holders_and_loads_are_shown(page: Page, responses: Responses) -> None:
+    sections: dict[str, object] = {}
+
+    def publish(name: str, data: object, age_s: float = 0) -> None:
+        sections[name] = {"data": data, "interval_s": 1, "age_s": age_s, "collected_s": -age_s}
+
+    def describe_proxy(name: str, is_holder: bool | None) -> dict[str, object]:
+        if is_holder is None:
+            return {"name": name, "problem": "does not respond"}
+        return {"name": name, "clients": 0, "held": 0, "virtual_address": {"is_holder": is_holder}}
+
+    proxies = tuple(ProxyRecord(name, "", "", None, virtual_write_address="10.0.0.9:6432") for name in "ab")
+    publish("status", replace(await read_status(create_client(MemoryDcs("main"))), proxies=proxies).to_dict())
+    report = ActivityReport(0, 30, 10, ({}, {}, {"CPU": 2}), (), (), (), (SampleGap("n1", 10, 30, 20),))
+    responses["/console/state"] = {"cluster": "main", "members": {}, "witnesses": [], "sections": sections}
+    responses["/console/activity"] = {"report": asdict(report)}
+    await Console(page).sign_in("secret")
+    cases = {"no holder": (False, False), "not observed": (False, None), "on a, b": (True, True)}
+    for number, (text, holders) in enumerate(cases.items()):
+        publish("traffic", list(map(describe_proxy, "ab", holders)), len(cases) - number)
+        await expect(page.locator("#virtual-address .badge:not(.good)")).to_have_text(text)
+    await expect(page.locator("#etcd li")).to_have_text("not observed")
+    idle, unknown, partial = await Console(page).read_chart("activity")
+    assert idle.startswith("CPU 0;")
+    assert unknown.endswith("Lock; no samples at 00:00:10")
+    assert partial.startswith("CPU 2;")
+    assert partial.endswith("incomplete at 00:00:20")
 
 
 async def test_poll_waits_longer_only_while_every_agent_is_slow(page: Page) -> None:

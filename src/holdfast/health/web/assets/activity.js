@@ -50,13 +50,13 @@ function renderMissing({ problems, gaps }) {
 }
 
 /** Return the load's series and rows for a `Chart`: by type of wait event, or else by the names in `slice`. */
-function chartLoad({ since_s, step_s, series: loads, gaps }, slice) {
+function chartLoad({ since_s, step_s, series: loads, gaps, lacks_node = [] }, slice) {
   const series = slice
     ? [...slice.shares.map((share, i) => ({ name: nameOf(share), tone: PALETTE[i] })), { name: "(other)", tone: "idle" }]
     : Object.entries(TONES).map(([name, tone]) => ({ name, tone }));
   const rows = loads.map((load, i) => {
     const startS = since_s + i * step_s;
-    const isPartial = gaps.some((gap) => gap.since_s <= startS && startS < gap.until_s);
+    const isPartial = lacks_node[i] || gaps.some((gap) => gap.since_s <= startS && startS < gap.until_s);
     const total = sum(Object.values(load ?? {}));
     if (!load || (isPartial && !total)) return null; // idle standbys say nothing about a primary without samples
     const values = slice ? [...slice.series[i], Math.max(0, total - sum(slice.series[i]))] : series.map(({ name }) => load[name] ?? 0);
