@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import textwrap
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -14,6 +15,7 @@ from holdfast_lab.drill.applications.scenario import APPLICATIONS, ApplicationsR
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "client" / "frameworks.md"
+PAGE_WIDTH = 100
 RESULT = ROOT / "lab" / "results" / "applications.json"
 _KINDS = {
     RequestKind.READ: "Read",
@@ -42,12 +44,15 @@ def format_result() -> str:
     outcome = f"None of the {result.acknowledged:,} acknowledged writes was lost, and no write was duplicated."
     if result.problems:
         outcome = f"**The run failed:** {' '.join('; '.join(result.problems).split())}."
-    lines = [
+    summary = [
         f"The tables count the errors of one run with PostgreSQL {result.postgresql} ({stored['machine']}).",
         f"The planned work was {pluralize(result.switchovers, 'switchover')} and "
         f"{pluralize(result.rolling_restarts, 'rolling restart')}, "
         f"and the primary crashed {pluralize(result.crashes, 'time')}.",
         outcome,
+    ]
+    lines = [
+        *textwrap.wrap(" ".join(summary), PAGE_WIDTH, break_on_hyphens=False),
         "",
         "| Framework | Requests: proxy | Planned work: proxy | Planned work: direct "
         "| Crashes: proxy | Crashes: direct |",
