@@ -202,7 +202,7 @@ def build_foreign_token_error(token: str) -> m.ErrorReport:
         "55000",
         f'holdfast.wait_for position "{token}" is not in the history of the primary region',
         detail="The token is from the other region. Its writes were lost in a promotion, or that region is not fenced.",
-        hint="Discard the token. `holdfast incident lost` lists the lost transactions.",
+        hint="Discard the token. `holdfast incident lost show` lists the lost transactions.",
     )
 
 

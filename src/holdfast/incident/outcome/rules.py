@@ -117,7 +117,7 @@ def check_epoch(epoch: int, current_epoch: int) -> None:
     if epoch > current_epoch:
         raise ConfigurationError(
             f"epoch {epoch} has not begun: the current epoch is {current_epoch}. See `holdfast incident list`, or, if "
-            "the epoch belongs to a deposed region, `holdfast incident lost` in that region"
+            "the epoch belongs to a deposed region, `holdfast incident lost show` in that region"
         )
 
 

@@ -387,7 +387,7 @@ class ReplicationSession:
         if self._start_lsn > flush_lsn + 1:  # some clients resume one byte after their position
             text = f"requested starting point {Lsn(self._start_lsn)} is ahead of the primary's WAL ({Lsn(flush_lsn)})"
             detail = "The client has received changes that a failover discarded, or that came from another cluster."
-            hint = "See `holdfast incident lost`. Create a new replication slot, and copy the data to the client again."
+            hint = "See `holdfast incident lost show`. Create a new slot, and copy the data to the client again."
             self._fail(m.fatal("55000", text, detail=detail, hint=hint))
             return
         self.server.write(self._deferred)
