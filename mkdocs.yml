@@ -104,6 +104,7 @@ nav:
       - runbooks/memory-and-connections.md
       - runbooks/client-errors.md
       - runbooks/lost-transactions.md
+      - runbooks/lost-rows.md
       - runbooks/dcs-loss.md
       - runbooks/majority-loss.md
       - runbooks/new-address.md
@@ -172,6 +173,7 @@ nav:
       - internals/isolation-checker.md
       - internals/generated-sessions.md
       - internals/drills.md
+      - internals/shop-drills.md
       - internals/benchmarks.md
       - internals/missed-targets.md
       - internals/development.md

@@ -6,7 +6,7 @@
 Creates a temporary cluster and a proxy. Each suite runs twice as a superuser in a new database: against the primary,
 and through the proxy. Tests that fail both times are ignored. Failures that any pooler causes are listed with their
 reasons in bench/differences.toml. Any other failure is printed, and the exit status is 1. Sources and packages are
-downloaded once, into --cache. See docs/client/compatibility.md.
+downloaded once, into --cache. See docs/internals/benchmarks.md.
 """
 
 from __future__ import annotations

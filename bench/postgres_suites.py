@@ -6,7 +6,7 @@
 
 Each route gets a new temporary cluster with TLS. The exit status is 1 if a test passes directly but fails through the
 proxy, unless bench/differences.toml lists it for transaction pooling. The source is downloaded once; a C compiler is
-required. See docs/client/compatibility.md.
+required. See docs/internals/benchmarks.md.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class ClientImpact:
     continued: int = 0
     """Interrupted transactions that were replayed, or whose commit turned out to have succeeded."""
     not_continued: dict[str, int] = field(default_factory=dict)
-    """The other interrupted transactions, by the reasons in docs/client/replay.md."""
+    """The other interrupted transactions, by the reasons in docs/internals/proxy.md."""
 
 
 @dataclass(frozen=True, slots=True)

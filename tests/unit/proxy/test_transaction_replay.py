@@ -1,4 +1,4 @@
-"""Transaction replay with fake servers. The sections follow the safety conditions in docs/client/replay.md."""
+"""Transaction replay with fake servers. The sections follow the safety conditions in docs/internals/proxy.md."""
 
 from __future__ import annotations
 
