@@ -27,10 +27,9 @@ not_in_nav: |
 
 nav:
   - Overview: index.md
+  - guide.md
   - Tutorial:
       - tutorial/quick-start.md
-      - tutorial/first-failover.md
-      - tutorial/three-hosts.md
       - tutorial/by-hand.md
       - tutorial/kubernetes.md
   - Administration:
@@ -178,5 +177,6 @@ nav:
       - internals/missed-targets.md
       - internals/development.md
       - internals/formats.md
+      - internals/packages.md
       - internals/releases.md
       - Decision records: internals/decisions/index.md

@@ -21,12 +21,20 @@ from tools.debian_root import provide_root
 
 @contextmanager
 def boot_debian(
-    suite: str, addresses: Mapping[str, str], *, available: Sequence[str | Path], installed: Sequence[str] = ()
+    suite: str,
+    addresses: Mapping[str, str],
+    *,
+    available: Sequence[str | Path],
+    installed: Sequence[str] = (),
+    published: Sequence[Path] = (),
 ) -> Iterator[Bed]:
-    """Boot a workstation and the hosts. Without a network, apt finds the `available` packages' dependencies there."""
+    """Boot a workstation and the hosts. Without a network, apt finds the `available` packages' dependencies there.
+
+    It also finds the package files in `published` by their names.
+    """
     system = provide_root(["dbus", "systemd", "systemd-sysv", *installed], suite)
     with tempfile.TemporaryDirectory() as scratch:
-        repository = _download_repository(system, Path(scratch), available)
+        repository = _download_repository(system, Path(scratch), available, published)
         with private_network(), open_bed(print) as bed:
             if bed.manager is not ServiceManager.SYSTEMD:
                 pytest.skip("this machine cannot boot systemd in a container")
@@ -46,7 +54,7 @@ def boot_debian(
                 print(bed.format_logs(120))
 
 
-def _download_repository(system: Path, scratch: Path, wanted: Sequence[str | Path]) -> Path:
+def _download_repository(system: Path, scratch: Path, wanted: Sequence[str | Path], published: Sequence[Path]) -> Path:
     repository = scratch / "archives"
     for name in ("archives/partial", "lists/partial", "empty"):
         (scratch / name).mkdir(parents=True)
@@ -60,6 +68,8 @@ def _download_repository(system: Path, scratch: Path, wanted: Sequence[str | Pat
     apt = ["apt-get", "-qq", *(f"--option={name}={value}" for name, value in options.items())]
     subprocess.run([*apt, "update"], check=True)
     subprocess.run([*apt, "install", "--download-only", "--no-install-recommends", *wanted], check=True)
+    for package in published:
+        shutil.copy(package, repository)
     with (repository / "Packages").open("w") as index:
         for download in sorted(repository.glob("*.deb")):
             path = download.rename(download.with_name(download.name.replace("%", "")))

@@ -1,4 +1,4 @@
-"""Bare Debian hosts with SSH and Python, and the machine on which the tutorial's playbook runs."""
+"""Bare Debian hosts with SSH and Python, and the machine on which the guide's playbook runs."""
 
 from __future__ import annotations
 
@@ -26,13 +26,12 @@ from tests.support.provision.load import wait_until
 from tests.support.provision.workstation import DEADLINE_S, WORKSTATION
 from tests.support.regions import read_commands
 
-_PAGE = "tutorial/three-hosts.md"
+_PAGE = "guide.md"
 (FILE,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs" / _PAGE).read_text(), re.DOTALL)
-_INSTALL, TRY_IT = read_commands(_PAGE)
+_INSTALL, _EXPORTS, *_ = read_commands(_PAGE)
 BUILD, INSTALL_LOCALLY, PLAY = _INSTALL.splitlines()
 DECLARED = yaml.safe_load(FILE)
 ADDRESSES = {name: host["address"] for name, host in DECLARED["hosts"].items()}
-_EXPORTS = "".join(re.findall(r"^export .*\n", TRY_IT, re.MULTILINE))
 _AVAILABLE = ("ansible-core", "iproute2", "keepalived", "nftables", "postgresql", "postgresql-client", "sudo")
 
 
@@ -81,7 +80,7 @@ class ControlNode:
         (self.clone / "cluster.yml").write_text(text)
 
     def install_packages(self, packages: Sequence[Path]) -> None:
-        """Put the result of a build in place, and run the tutorial's second command."""
+        """Put the result of a build in place, and run the guide's second command."""
         self.machine.run("rm -rf dist; mkdir dist")
         for package in packages:
             shutil.copy(package, self.clone / "dist")
@@ -125,7 +124,7 @@ class ControlNode:
         return run
 
     def build_dsn(self, address: str) -> str:
-        """Return the connection string with which this process logs in as the tutorial's role."""
+        """Return the connection string with which this process logs in as the guide's role."""
         password = (self.clone / "app.password").read_text().strip()
         tls = f"sslmode=verify-full sslrootcert={self.clone}/cluster/operator/ca.crt"
         timeouts = "connect_timeout=30 keepalives_idle=1 keepalives_interval=1 keepalives_count=30"
@@ -145,10 +144,11 @@ class ControlNode:
 
 
 @contextmanager
-def boot_bare_hosts(suite: str, packages: Sequence[Path]) -> Iterator[ControlNode]:
-    """Provide the machines as the tutorial's section "Before you begin" describes them."""
+def boot_bare_hosts(suite: str, packages: Sequence[Path], published: Sequence[Path] = ()) -> Iterator[ControlNode]:
+    """Provide the machines as the guide's section "Before you begin" describes them."""
     available: list[str | Path] = [*_AVAILABLE, *packages]
-    with boot_debian(suite, ADDRESSES, installed=["openssh-server", "python3"], available=available) as bed:
+    installed = ["openssh-server", "python3"]
+    with boot_debian(suite, ADDRESSES, installed=installed, available=available, published=published) as bed:
         control = ControlNode(bed)
         key = control.machine.run("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat .ssh/id_ed25519.pub")
         repository = DECLARED["backup"]["repository"]

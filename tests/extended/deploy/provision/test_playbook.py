@@ -1,4 +1,4 @@
-"""The tutorial's playbook on minimal Debian hosts. The tests of a class use one cluster in order."""
+"""The guide's playbook on minimal Debian hosts. The tests of a class use one cluster in order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import yaml
 from holdfast import __version__
 from tests.support.provision.load import verified_load, wait_for_commits, wait_until
 from tests.support.provision.packages import build_packages
-from tests.support.provision.playbook import ADDRESSES, DECLARED, FILE, TRY_IT, ControlNode, boot_bare_hosts
+from tests.support.provision.playbook import ADDRESSES, DECLARED, FILE, ControlNode, boot_bare_hosts
 from tests.support.regions import read_commands
 from tools.debian_root import SUITES, find_missing_prerequisite
 
@@ -44,7 +44,7 @@ def suite(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def packages(suite: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
-    """Run the tutorial's first command. It needs the network, which the machines lack."""
+    """Run the guide's first command. It needs the network, which the machines lack."""
     output = tmp_path_factory.mktemp("dist")
     yield build_packages(suite, output)
     shutil.rmtree(output)
@@ -145,8 +145,12 @@ class TestTutorial:
     def test_new_cluster_has_no_preventable_warning(self, control: ControlNode) -> None:
         check_findings(control)
 
-    def test_rest_of_the_tutorial_works(self, control: ControlNode) -> None:
-        control.machine.run(TRY_IT)
+    def test_client_writes_before_and_after_a_switchover(self, control: ControlNode) -> None:
+        control.run("""
+            psql -c "create table greetings as select 'hello' as text"
+            holdfast switchover --to pg-prod-02
+            psql -c "insert into greetings values ('hello again')"
+        """)
         assert control.wait_until_healthy()["primary"] == "pg-prod-02"
 
     def test_second_run_changes_nothing(self, control: ControlNode) -> None:
@@ -218,7 +222,7 @@ class TestGrowth:
 
     @staticmethod
     def declare(control: ControlNode, *keys: str, **values: object) -> None:
-        """Write the tutorial's file with only the optional `keys`, and with other `values`."""
+        """Write the guide's file with only the optional `keys`, and with other `values`."""
         document = {key: DECLARED[key] for key in ("name", "hosts", "roles", "databases", *keys)}
         control.write_file(yaml.safe_dump(document | values))
 
