@@ -98,6 +98,9 @@ async def test_restore_has_the_commits_of_every_timeline(
 
     root = place / "restored"
     environment = {"HOLDFAST_PG_BINDIR": str(installation.bin_dir)}
+    check = ("restore", "--from", cluster.layout.node_config("n1"), "--dry-run")
+    done = await asyncio.to_thread(holdfast, *check, environment=environment)
+    assert (done.returncode, "has no gap" in done.stdout) == (0, True), done.stdout + done.stderr
     try:
         for command in (("restore", "--from", cluster.layout.root), ("up",)):
             done = await asyncio.to_thread(holdfast, *command, "--dir", root, environment=environment)

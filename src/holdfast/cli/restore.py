@@ -110,7 +110,7 @@ class _Options:
 @click.option("--snapshot", type=_DIRECTORY, help="Likewise for this data directory in a volume snapshot.")
 @click.option("--work-dir", type=_DIRECTORY, help="Directory for that server's files.  [default: $TMPDIR]")
 @click.option("--identity", type=_FILE, help="File with the age private key of an encrypted capture.")
-@click.option("--dry-run", is_flag=True, help="Check the repository and the destination, and show the plan.")
+@click.option("--dry-run", is_flag=True, help="Check the repository and any destination, and show the plan.")
 @click.option("--in-pod", is_flag=True, hidden=True, help="Omit the manual steps, which the Helm chart performs.")
 @json_option
 def restore(
@@ -147,7 +147,9 @@ def restore(
         return
     if options.work_dir is not None:
         raise click.UsageError("--work-dir applies only to --capture and --snapshot.")
-    if (options.directory is None) == (options.config is None):
+    destinations = sum(path is not None for path in (options.directory, options.config))
+    # A target must be testable before the operator stops a running cluster to empty its directories.
+    if destinations > 1 or (destinations == 0 and not options.dry_run):
         alternative = "either --dir for a local cluster, or " if has_local_clusters() else ""
         raise click.UsageError(f"Name the destination: {alternative}--config for this host.")
     report = run_async(_restore(options, target))
@@ -399,7 +401,8 @@ def _print_report(report: RestoreReport, options: _Options, target: RestoreTarge
     for name, text in (*rows.items(), *(("Note", note) for note in report.notes)):
         echo(f"{name:8} {text}")
     if not report.done:
-        echo("\nThe WAL has no gap up to the target. Nothing was changed: omit --dry-run to restore.")
+        hint = "omit --dry-run to restore" if options.config or options.directory else "no destination was checked"
+        echo(f"\nThe WAL has no gap up to the target. Nothing was changed; {hint}.")
     elif options.directory is not None:
         echo(expand_commands(f"\nStart the cluster with `holdfast up --dir {shlex.quote(str(options.directory))}`."))
     elif not options.in_pod:

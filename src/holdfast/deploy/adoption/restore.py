@@ -162,7 +162,7 @@ def check_destination(request: RestoreRequest) -> None:
             if directory not in unused and not is_empty(directory):
                 raise ConfigurationError(
                     f"{directory} is not empty, and a restore overwrites nothing. Stop the agent and move its content "
-                    "away, or choose another directory"
+                    "away, or choose another directory. To check only the target, use --dry-run with --from alone"
                 )
         if layout.data_dir not in unused and path_exists(state_file):
             raise ConfigurationError(
