@@ -75,6 +75,8 @@ def _print_result(result: RescueResult) -> None:
         echo(f"ignored  {_describe(event)} (select it with --xid {event.xid})")
     echo(f"source   {origin}, on {result.node}")
     echo(f"copy     {format_name(copy.schema, copy.name)}, owner {copy.owner}, {content}")
+    if copy.rows is not None:
+        echo("NOTE: Drop the copy when you are done. Only a superuser can drop a schema that a rescue created.")
     for note in copy.notes:
         echo(f"NOTE: {note}")
     for description in result.dropped_objects:
