@@ -266,6 +266,8 @@ def format_event(event: Event) -> str:
     """Return the event as a sentence whose implied subject is its source. Unknown kinds list their details."""
     fields = _TemplateFields(event)
     template = _FAILOVER_TEMPLATES.get(event.kind) or _OTHER_TEMPLATES.get(event.kind)
+    if event.kind == "writes.resumed" and "before_ms" not in event.detail:
+        template = "acknowledged its first commit {after_ms} ms after it saw the new primary"
     if template is not None:
         template = _COUNTED_NOUN.sub(lambda match: match[0][:-1] if fields[match[1]] == "1" else match[0], template)
         return template.format_map(fields)

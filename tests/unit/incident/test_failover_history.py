@@ -17,6 +17,11 @@ def test_no_history_without_leader_change() -> None:
     assert find_last_failover([CREATED, SERVING, health_event(0, "n2", "overloaded")]) is None
 
 
+def test_first_commit_of_a_proxy_is_described_without_an_earlier_one() -> None:
+    text = format_event_with_kind(event(0, "proxy", "writes.resumed", 2, None, after_ms=240))
+    assert text == "acknowledged its first commit 240 ms after it saw the new primary"
+
+
 def test_history_spans_detection_to_rejoin() -> None:
     history = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)])
     assert history is not None
