@@ -40,7 +40,7 @@ def query(control: ControlNode, statement: str) -> list[tuple[Any, ...]]:
 
 def check_cluster(control: ControlNode, primary: str) -> None:
     assert query(control, "SHOW cluster_name") == [(primary,)]
-    standbys = query(control, "SELECT application_name FROM pg_stat_replication")
+    standbys = query(control, "SELECT split_part(application_name, '_', 1) FROM pg_stat_replication")
     assert {name for (name,) in standbys} == ADDRESSES.keys() - {primary}
 
 
@@ -63,7 +63,7 @@ def check_monitoring(control: ControlNode) -> None:
     context.load_cert_chain(identity)
     browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     browser.addheaders = [("Authorization", f"Bearer {(operator / 'api-token').read_text().strip()}")]
-    for path, expected in (("console", b"<html"), ("v1/status", b"pg-prod-01")):
+    for path, expected in (("console", b"<html"), ("v1/backups", b"verified")):
         with browser.open(f"https://10.0.1.11:8008/{path}") as response:
             assert expected in response.read()
     targets = (control.clone / "monitoring/holdfast-targets/main.yml").read_text()
