@@ -22,7 +22,6 @@ _VARIABLE_VALUES = (
     r"\b\d[\d,.]*\s(?:ms|s|min)\b(?: \d+ s\b)?",
     r"\b\d[\d,.]*\s(?:[kKMG]i?)?B\b",
     r"(?<=transaction )\d+",
-    r"(?:(?<=ok=)|(?<=changed=)|(?<=skipped=))\d+",  # Ansible's tasks
 )
 
 
