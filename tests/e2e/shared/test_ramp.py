@@ -1,4 +1,4 @@
-"""The ramp after a change of primary receives the new primary's load readings."""
+"""The ramp and the shedding of non-essential work after a change of primary."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import TIMEOUT_S, connect
+from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_until_healthy
+from tests.support.e2e.scenarios import force_failover, restore_default_policy
 from tests.support.installations import oldest_and_newest, version_id
 
 pytestmark = [
@@ -65,3 +66,34 @@ async def test_ramp_receives_and_shows_load_of_new_primary(cluster: LocalCluster
             client.cancel()
         await asyncio.gather(*clients, return_exceptions=True)
         await send_request(cluster, "/policy", {"ramp_start_percent": None, "ramp_window_s": None})
+
+
+@pytest.mark.extended
+async def test_failover_but_no_switchover_sheds_until_one_command_ends_it(cluster: LocalCluster) -> None:
+    async def run(command: str) -> str:
+        return (await asyncio.to_thread(holdfast, *command.split(), "--dir", cluster.layout.root)).stdout
+
+    await run(
+        "config policy set shed_min_duration_s=300 ramp_min_duration_s=900 "
+        "classes.background.application_names=reports classes.background.prefer_standbys=true"
+    )
+    dsn = psycopg.conninfo.make_conninfo(cluster.write_dsn, application_name="reports")
+    try:
+        await switch_over(cluster, None)
+        await wait_until_healthy(cluster)
+        async with await connect(dsn) as job:
+            await job.execute("CREATE TABLE totals AS SELECT 7 AS total")
+            await force_failover(cluster, await read_cluster_state(cluster))
+            await wait_for_admission(cluster, lambda now: now["shed"] is not None)
+            assert await (await job.execute("TABLE totals")).fetchall() == [(7,)]
+            with pytest.raises(psycopg.errors.TooManyConnections):
+                await job.execute("DROP TABLE totals")
+        await wait_until_healthy(cluster)
+        assert "shedding background" in await run("traffic ramp show")
+        assert "SHEDDING background" in await run("status")
+        await run("traffic ramp end")
+        await wait_for_admission(cluster, lambda now: now["shed"] is None and now["ramp"] is None)
+        async with await connect(dsn) as job:
+            await job.execute("DROP TABLE totals")
+    finally:
+        await restore_default_policy(cluster)

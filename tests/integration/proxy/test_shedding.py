@@ -224,7 +224,11 @@ async def test_class_reads_current_data_from_a_standby_also_while_it_is_shed(
     assert await read_and_locate(pair, tolerant, BALANCE) == (10, True)
     await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
 
+    await cluster.change_policy(read_wait_timeout_ms=3000)
     get_admission(cluster).on_failover(FailoverProgress(1))
+    async with shop.transaction(force_rollback=True):  # its WAL is not flushed, so no standby can catch up
+        await shop.execute(DEPOSIT)
+        assert await fetch(job, BALANCE) == 11
     await shop.execute(DEPOSIT)
     await job.execute("begin read only")
     assert await fetch(job, "select balance from ledger where pg_is_in_recovery()") == 12
@@ -236,7 +240,7 @@ async def test_class_reads_current_data_from_a_standby_also_while_it_is_shed(
     with pytest.raises(TooManyConnections):
         await job.execute(DEPOSIT)
     await cluster.record(pair.n2, NodeState.STOPPED, 1)
-    await cluster.change_policy(classes={"background": {"queue_timeout_ms": 100}})
+    await cluster.change_policy(classes={"background": {"queue_timeout_ms": 100}}, read_wait_timeout_ms=100)
     for sql in (BALANCE, "begin read only"):
         with pytest.raises(TooManyConnections):
             await job.execute(sql.encode(), prepare=False)

@@ -711,6 +711,8 @@ class ProxyTimeouts:
     fast_poll_window_ms: ClassVar[int] = 200
     """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
     fast_poll_interval_ms: ClassVar[int] = 5
+    standby_flush_wait_ms: ClassVar[int] = 250
+    """Wait of a read that prefers standbys for the primary to flush its WAL. It exceeds ``wal_writer_delay``."""
     late_failover_ms: ClassVar[int] = 10_000
     """After an outage of the DCS of this length, and for as long again, a failover that a proxy sees may be old."""
     standby_transaction_wait_ms: ClassVar[int] = 50

@@ -338,7 +338,8 @@ class ReadRouter:
             limit_ms = max(limit_ms, admission.queue_timeout_ms(traffic_class))
         if not self._is_auto:  # the session has not accepted older data than the primary's
             self._write_mark = replicas.mark_write()
-        flush_deadline_s = time.monotonic() + ProxyTimeouts.standby_transaction_wait_ms / 1000
+        flush_deadline_s = time.monotonic() + ProxyTimeouts.standby_flush_wait_ms / 1000
+        flush_mark: WriteMark | None = None
         readable, caught_up = self._list_standbys()
         try:
             async with asyncio.timeout(limit_ms / 1000):
@@ -346,9 +347,11 @@ class ReadRouter:
                     if (work := self._try_acquire(caught_up, text)) is not None:
                         return work
                     if readable and not caught_up and self._awaits_flush():
-                        if time.monotonic() > flush_deadline_s:
+                        if flush_mark is not None and replicas.primary.find_covering_position(flush_mark) is not None:
                             break  # a primary without commits may not flush for many seconds
-                        replicas.mark_write()
+                        mark = replicas.mark_write()
+                        if flush_mark is None and time.monotonic() > flush_deadline_s:
+                            flush_mark = mark  # only a later sample tells a quiet primary from a slow agent
                     await replicas.wait_for_sample()
                     readable, caught_up = self._list_standbys()
         except TimeoutError:
