@@ -6,11 +6,10 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from ipaddress import IPv4Address
 from itertools import accumulate
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import psutil
@@ -312,13 +311,19 @@ async def test_ramp_starts_from_the_baseline_of_all_workers(service: ProxyServic
 
 
 @pytest.mark.extended
-async def test_replaced_worker_sheds_until_the_operator_ends_it(service: ProxyService, shared_primary: Server) -> None:
+async def test_replaced_worker_sheds_until_the_operator_ends_it(
+    service: ProxyService, make_server: Callable[..., Server]
+) -> None:
+    primary = await asyncio.to_thread(make_server, "n1")
+    standby = await asyncio.to_thread(make_server, "n2", primary)
     cluster = service.cluster
+    await cluster.serve(primary, 1)
     await cluster.change_policy(shed_min_duration_s=300, ramp_min_duration_s=900)
     await service.start()
     for number in (1, 2):  # each worker knows the first primary
         await fetch(await service.connect(number), "select 1")
-    await cluster.serve(SimpleNamespace(name="n3", port=shared_primary.port), 2)
+    await asyncio.to_thread(standby.promote)
+    await cluster.serve(standby, 2)
     await cluster.wait_for_events("shed.started", lambda found: len(found) == 2)
     await service.replace_worker(2)
     await cluster.wait_for_events("shed.started", lambda found: len(found) == 3)

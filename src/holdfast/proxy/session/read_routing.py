@@ -192,7 +192,7 @@ class ReadRouter:
 
     @property
     def is_served_by_standbys(self) -> bool:
-        """True if the class prefers standbys, unless the current read has waited for one in vain while it was shed."""
+        """True if the class prefers standbys, unless the current read has found none in time while it was shed."""
         return self._prefers_standbys and self._is_enabled and not self._has_missed_standbys
 
     def _may_use_standby(self, text: bytes) -> bool:
