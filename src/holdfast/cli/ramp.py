@@ -96,7 +96,7 @@ def _format_port(port: str, state: AdmissionStatus) -> Iterator[str]:
         since = f"{ramp_state['since_ms'] / 1000:.1f} s elapsed (window: {ramp_state['window_s']} s)"
         if ramp_state.get("min_duration_s"):
             since = format_progress(ramp_state)
-        step = f"{ramp_state['percent']} % of baseline {ramp_state['baseline']}"
+        step = f"{ramp_state['percent']} % (limit {ramp_state['limit']})"
         yield f"  ramp of epoch {ramp_state['epoch']}: {step}, {since}{held}"
         if extra_slots := ramp_state.get("extra_slots"):
             yield f"  limit raised by {extra_slots}, because no transaction completed"

@@ -421,8 +421,8 @@ _FAILOVER_TEMPLATES = {
     "other statements: {others}",
     "shed.started": "began to shed the work of {classes}, until {min_duration_s} s after the failover",
     "shed.ended": "stopped shedding after {duration_ms} ms and {rejected} rejected statements",
-    "ramp.started": "started the ramp at {limit} concurrent statements, {percent} % of the baseline of {baseline}",
-    "ramp.step": "set the limit to {limit} concurrent statements, {percent} % of the baseline of {baseline}; "
+    "ramp.started": "started the ramp at {percent} %: at most {limit} concurrent statements (baseline {baseline})",
+    "ramp.step": "set the ramp to {percent} %: at most {limit} concurrent statements (baseline {baseline}); "
     "{queued} were queued in the previous step",
     "throttle.started": "found that {subject} needs throttling (throttling={mode})",
     "throttle.ended": "found that {subject} no longer needs throttling",
@@ -506,6 +506,7 @@ _OTHER_TEMPLATES = {
     "lease.revoked": "revoked the lease of {holder}",
     "quorum.postgres": "configured PostgreSQL to wait for {quorum} at commit",
     "subscription.changed": "set synchronous_commit = on for subscription {subscription} in database {database}",
+    "ramp.skipped": "needed no ramp: {reason}",
     "agent.installed": "started, and has not joined a cluster yet",
     "proxy.sessions_ended": "ended the sessions of the lost proxy at {address} ({sessions})",
     "commits.interrupted": "recorded the commits of epoch {commit_epoch} that it did not acknowledge",

@@ -78,6 +78,7 @@ class SkipReason(StrEnum):
     )
     NO_PROXY_REPORT = "no proxy reported held statements"
     NO_RAMP = "no proxy limited the load"
+    RAMP_NOT_NEEDED = "no ramp was needed"
     REJOINED_WITHOUT_CAPTURE = "the node rejoined without a capture (capture_timeout_s is 0, or it was needed urgently)"
     SUPERSEDED = "unfinished when the primary changed again"
     NO_RAMP_END = "a proxy stopped reporting before its ramp ended"
@@ -165,7 +166,7 @@ class LoadShedEvidence:
             parts.append(f"began to shed {self.shed_classes}")
         if self.limit:
             limit = pluralize(self.limit, "concurrent statement")
-            parts.append(f"initial limit of {limit}, {self.percent} % of the baseline")
+            parts.append(f"initial limit of {limit} (ramp at {self.percent} %)")
         return "; ".join(parts)
 
 
@@ -440,9 +441,20 @@ def _evaluate_load_shed(
         return StepStatus(step, StepState.DONE, statuses["F"].ended_ms, context.get_offset_ms(begun[0]), evidence)
     if waits_for:
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
-    if context.is_settled:
-        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
+    status = _explain_missing_ramp(context, step)
+    if context.is_settled or status.state is StepState.NOT_NEEDED:
+        return status
     return StepStatus(step, StepState.RUNNING, statuses["F"].ended_ms)
+
+
+def _explain_missing_ramp(context: PlaybookContext, step: PlaybookStep) -> StepStatus:
+    """Return "not needed" only on evidence, which an idle proxy cannot give for one that has held clients."""
+    skipped = context.find_events("ramp.skipped")
+    if not skipped or set(_list_sources(context.find_events("clients.held"))) - set(_list_sources(skipped)):
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
+    busiest = max(skipped, key=lambda event: _get_int_detail(event, "baseline"))
+    reason = str(busiest.detail.get("reason"))
+    return StepStatus(step, StepState.NOT_NEEDED, skip_reason=SkipReason.RAMP_NOT_NEEDED, note=reason)
 
 
 def _evaluate_capture(
@@ -521,7 +533,7 @@ def _evaluate_ramp(
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
     begun = context.find_events("ramp.started")
     if not begun:
-        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
+        return _explain_missing_ramp(context, step)
     ended = context.find_events("ramp.ended")
     steps = context.find_events("ramp.step")
     began_ms = context.get_offset_ms(begun[0])
@@ -536,7 +548,7 @@ def _evaluate_ramp(
     if is_overdue and not context.find_events("ramp.requested"):
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP_END)
     percent = _get_int_detail((steps or begun)[-1], "percent")
-    return StepStatus(step, StepState.RUNNING, began_ms, note=f"limit is {percent} % of the baseline")
+    return StepStatus(step, StepState.RUNNING, began_ms, note=f"ramp at {percent} %")
 
 
 def _evaluate_report(

@@ -273,3 +273,13 @@ def test_ramp_of_silent_proxy_is_not_running_unless_operator_holds_it() -> None:
     assert steps(events, 600_000)["E"].skip_reason is SkipReason.NO_RAMP_END
     hold = event(6000, "n2", "ramp.requested", 2, None, action="hold")
     assert steps([*events, hold], 600_000)["E"].state is StepState.RUNNING
+
+
+def test_ramp_is_not_needed_if_every_proxy_with_clients_says_so() -> None:
+    events = [e for e in ORDERED if not e.kind.startswith("ramp.")]
+    events.append(event(210, "proxy idle", "ramp.skipped", 2, None, baseline=0, reason="idle"))
+    assert [steps(events, 600_000)[letter].state for letter in "LE"] == [StepState.NOT_DONE] * 2
+    events.append(event(210, PROXY, "ramp.skipped", 2, None, baseline=5, reason="light load"))
+    for letter in "LE":
+        status = steps(events, 31_000)[letter]
+        assert (status.state, status.message) == (StepState.NOT_NEEDED, "no ramp was needed: light load")

@@ -191,7 +191,7 @@ PROXY_METRICS: Final[tuple[Metric[ProxyStatus], ...]] = (
     _limiter_metric(
         "ramp_ratio",
         lambda limiter: limiter["ramp"] and limiter["ramp"]["percent"] / 100,
-        "Limit of the running ramp relative to the baseline.",
+        "Step of the running ramp, where 1 is full load.",
     ),
     _limiter_metric(
         "ramp_held", lambda limiter: bool(limiter["ramp"] and limiter["ramp"]["held"]), "1 if the ramp is on hold."

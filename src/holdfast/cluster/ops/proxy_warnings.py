@@ -125,7 +125,8 @@ def _describe_admission(port: str, state: AdmissionStatus) -> Iterator[Finding]:
     details += [f"{refused} refused in the last minute"] if refused else []
     if ramp is not None:
         held = ", HELD by the operator" if ramp["held"] else ""
-        rule = f"RAMP of epoch {ramp['epoch']}: {ramp['percent']} % of baseline concurrency {ramp['baseline']}{held}"
+        step = f"{ramp['percent']} % (limit {ramp['limit']}, baseline {ramp['baseline']})"
+        rule = f"RAMP of epoch {ramp['epoch']}: {step}{held}"
         if ramp.get("min_duration_s"):
             details.insert(0, format_progress(ramp))
     elif state["limit"] is not None:

@@ -301,6 +301,18 @@ class Admission(AdmissionBase):
                 max_limit=self._policy.max_concurrent_statements,
             )
             self._replace_ramp(ramp)
+            if ramp is None:
+                self._record_skipped_ramp()
+
+    def _record_skipped_ramp(self) -> None:
+        """Record that no ramp is needed. A disabled ramp, or a baseline without samples, does not show that."""
+        if self._policy.ramp_start_percent >= 100 or not self._baseline.peaks:
+            return
+        baseline = self._baseline_concurrency
+        reason = f"the baseline concurrency was only {baseline}"
+        if baseline > MIN_CONCURRENCY:
+            reason = "max_concurrent_statements admits no more than its first step"
+        self.record_event("ramp.skipped", None, {"baseline": baseline, "reason": reason})
 
     def on_failover(self, progress: FailoverProgress) -> None:
         """Start shedding and a timed ramp for what remains of the policy's minimum times."""

@@ -70,7 +70,7 @@ class Ramp:
     baseline: int
     """Normal concurrency before the failover."""
     start_percent: int
-    """The first step's limit, as a percentage of `baseline`."""
+    """The first step's `percent`."""
     window_ms: int
     started_ms: float
     step: int = 0
@@ -85,15 +85,17 @@ class Ramp:
     handled_signals: frozenset[str] = frozenset()
     """Load metrics that have already caused a step back. Each does so only once."""
     min_duration_ms: int = 0
+    min_full_limit: int = 0
+    """The limit at 100 %, if `baseline` is lower."""
 
     @property
     def percent(self) -> int:
-        """The limit as a percentage of `baseline`. It exceeds 100 while a backlog remains."""
+        """The limit as a percentage of `baseline` or `min_full_limit`. It exceeds 100 while a backlog remains."""
         return self.start_percent << self.step
 
     @property
     def limit(self) -> int:
-        return _compute_limit(self.baseline, self.percent)
+        return _compute_limit(max(self.baseline, self.min_full_limit), self.percent)
 
     @property
     def step_max_ms(self) -> float:
@@ -154,9 +156,9 @@ def start_timed_ramp(
     if start_percent >= 100 or elapsed_ms >= min_duration_ms:
         return None
     # A proxy that was idle may have taken over all clients, and must not stay at the lowest limit throughout.
-    baseline = max(baseline, 100 * MIN_CONCURRENCY // start_percent)
+    min_full_limit = 100 * MIN_CONCURRENCY // start_percent
     ramp = Ramp(baseline, start_percent, window_ms, started_ms, step_started_ms=now_ms, min_duration_ms=min_duration_ms)
-    return replace(ramp, step=int(ramp.step_count * elapsed_ms / min_duration_ms))
+    return replace(ramp, step=int(ramp.step_count * elapsed_ms / min_duration_ms), min_full_limit=min_full_limit)
 
 
 def evaluate_ramp(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: int | None = None) -> RampDecision:

@@ -29,9 +29,8 @@ def build_ramp_steps(
     events: Iterable[Event], samples: Sequence[ServerLoadSample], failure_ms: float
 ) -> tuple[RampStepResult, ...]:
     """Return the steps of the first ramp after the failure. `samples` must be from the new primary."""
-    ramp_events = sorted(
-        (e for e in events if e.kind.startswith("ramp.") and e.at_ms > failure_ms), key=lambda e: e.at_ms
-    )
+    kinds = ("ramp.started", "ramp.step", "ramp.ended")
+    ramp_events = sorted((e for e in events if e.kind in kinds and e.at_ms > failure_ms), key=lambda e: e.at_ms)
     ramp_events = [event for event in ramp_events if event.source == ramp_events[0].source]
     steps: list[RampStepResult] = []
     for event, until_ms in zip(ramp_events, [*(e.at_ms for e in ramp_events[1:]), math.inf], strict=False):
