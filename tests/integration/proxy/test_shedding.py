@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
 import psycopg
@@ -21,6 +21,7 @@ from holdfast.dcs.interface import WatchDisconnected
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.failover_progress import FailoverProgress
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast_lab.memory_dcs import DcsFault
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import Server
 from tests.support.proxy.standby_reads import AUTO, Connection, both_pool_modes, pair, read_and_locate, read_on_standby
@@ -89,7 +90,7 @@ async def test_failover_sheds_background_work_until_the_operator_ends_it(
     assert script.closed
     await shop.execute(DEPOSIT)
     assert await fetch(job, stale) == 0
-    for sql in ("", "set work_mem = '5MB'", "show work_mem", "rollback"):
+    for sql in ("", "set work_mem = '5MB'", "show work_mem", "rollback", "end"):
         await job.execute(sql.encode())
     for sql in (DEPOSIT, f"set jit = off; {DEPOSIT}", "begin"):
         with pytest.raises(TooManyConnections):
@@ -244,3 +245,135 @@ async def test_class_reads_current_data_from_a_standby_also_while_it_is_shed(
     for sql in (BALANCE, "begin read only"):
         with pytest.raises(TooManyConnections):
             await job.execute(sql.encode(), prepare=False)
+
+
+async def connect_reader(pair: Pair, connect: Connect) -> Connection:
+    await pair.cluster.change_policy(classes={"background": {"prefer_standbys": True}})
+    job = await connect()
+    await (await connect("shop")).execute("update ledger set balance = 0")  # flushes the WAL
+    await read_on_standby(pair, job, BALANCE)
+    return job
+
+
+async def begin_on_standby(pair: Pair, job: Connection, begin: bytes = b"begin read only") -> None:
+    counters = pair.proxy.replicas.counters
+    before = counters.on_standbys
+    while counters.on_standbys == before:
+        await job.execute("rollback")
+        await job.execute(begin)
+
+
+@asynccontextmanager
+async def pause_replay(pair: Pair) -> AsyncIterator[None]:
+    await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
+    await asyncio.to_thread(pair.n2.wait_for, "select pg_get_wal_replay_pause_state() = 'paused'")
+    yield
+    await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
+
+
+async def start_waiting_read(pair: Pair, job: Connection) -> asyncio.Task[object]:
+    read = asyncio.create_task(fetch(job, "select balance + %s from ledger", 0))
+    await until(lambda: read.done() or bool(pair.proxy.replicas._sample_waiters))
+    return read
+
+
+@both_pool_modes
+async def test_transaction_on_a_standby_sees_the_commits_that_it_would_see_on_the_primary(
+    pair: Pair, connect: Connect, pooling: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = await connect_reader(pair, connect)
+    shop = await connect("shop")
+    on_primary = await connect("shop")
+    for begin in (b"begin isolation level repeatable read read only", b"begin read only"):
+        await begin_on_standby(pair, job, begin)
+        await on_primary.execute(begin)
+        for has_snapshot in (False, b"repeatable" in begin):
+            async with pause_replay(pair):
+                await shop.execute(DEPOSIT)
+                read = await start_waiting_read(pair, job)
+                assert read.done() == has_snapshot
+            assert await read == await fetch(on_primary, BALANCE)
+        await on_primary.execute("commit")
+    async with job.pipeline():
+        cursors = [await job.execute(BALANCE) for _ in range(3)]
+    assert [await cursor.fetchall() for cursor in cursors] == [[(4,)]] * 3
+    async with shop.transaction(force_rollback=True):  # leaves WAL that is not flushed
+        await shop.execute(DEPOSIT)
+        assert await fetch(job, BALANCE) == 4
+
+    await job.execute("savepoint s")
+    async with pause_replay(pair):
+        await shop.execute(DEPOSIT)
+        read = await start_waiting_read(pair, job)
+        await job.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await read
+        with monkeypatch.context() as patch:
+            patch.setattr(ProxyTimeouts, "standby_statement_wait_ms", 50)
+            for is_prepared in (False, True):
+                await job.execute("rollback to s")
+                with pytest.raises(psycopg.errors.SerializationFailure):
+                    await job.execute(BALANCE, prepare=is_prepared)
+        await job.execute("rollback")
+
+    await begin_on_standby(pair, job)
+    assert await fetch(job, BALANCE) == 5
+    await pair.lose_primary()
+    read = await start_waiting_read(pair, job)
+    await pair.promote()
+    assert await read == 5
+    await job.execute("commit")
+
+
+async def test_read_that_a_failover_has_held_does_not_reach_the_new_primary(pair: Pair, connect: Connect) -> None:
+    job = await connect_reader(pair, connect)
+    await pair.lose_primary()
+    held = asyncio.create_task(job.execute(BALANCE, prepare=False))
+    await pair.wait_until_held(1)
+    await pair.promote()
+    with pytest.raises(TooManyConnections):
+        await held
+
+
+async def test_standby_is_not_current_while_a_newer_primary_may_exist(pair: Pair, connect: Connect) -> None:
+    await pair.proxy.stop()
+    pair.proxy = await pair.cluster.start(proxy_lease_s=1)
+    job = await connect_reader(pair, connect)
+    pair.cluster.dcs.set_fault(DcsFault.REFUSED)
+    await until(pair.proxy.endpoints[EndpointKind.WRITE].is_lease_expired)
+    read = asyncio.create_task(job.execute(BALANCE, prepare=False))
+    await until(lambda: read.done() or bool(pair.proxy.status()["held"]["write"]))
+    pair.cluster.dcs.set_fault(DcsFault.NONE)
+    assert not read.done()
+    await read
+
+
+async def test_view_that_tests_an_advisory_lock_is_read_on_the_primary(pair: Pair, connect: Connect) -> None:
+    shop = await connect("shop")
+    await shop.execute("create view is_free as select pg_try_advisory_xact_lock(82)")
+    await shop.execute("select pg_advisory_lock(82)")
+    job = await connect_reader(pair, connect)
+    for _ in range(3):
+        assert await fetch(job, "table is_free") is False
+
+
+async def test_session_survives_a_shed_batch_that_begins_with_close(
+    cluster: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    admission = await start(cluster, shared_primary)
+    job = await connect()
+    admission.on_failover(FailoverProgress(1))
+    connection = job.pgconn
+    connection.enter_pipeline_mode()
+    connection.send_close_prepared(b"unused")
+    connection.send_query_params(b"select 1", [])
+    connection.pipeline_sync()
+
+    def has_result() -> bool:
+        connection.consume_input()
+        return not connection.is_busy()
+
+    await until(has_result)
+    result = connection.get_result()
+    assert result is not None
+    assert result.error_message.startswith(b"ERROR:  work of class background is shed")

@@ -18,7 +18,7 @@ from holdfast_lab.drill.results.summary import format_figures
 from lab.tests.unit.drill.test_overload import make_comparison, make_results, make_trial
 from lab.tests.unit.drill.test_report import make_result, make_samples
 
-RAMP_EVENTS = [("started", -9000, 99), ("begun", 500, 8), ("step", 1500, 16), ("step", 2500, 8), ("ended", 5000, 0)]
+RAMP_EVENTS = [("started", -9000, 99), ("started", 500, 8), ("step", 1500, 16), ("step", 2500, 8), ("ended", 5000, 0)]
 """Ramp events as (kind, time, limit). The primary fails at 0; the first event is from an earlier failover."""
 
 

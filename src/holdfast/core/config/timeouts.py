@@ -713,6 +713,8 @@ class ProxyTimeouts:
     fast_poll_interval_ms: ClassVar[int] = 5
     standby_flush_wait_ms: ClassVar[int] = 250
     """Wait of a read that prefers standbys for the primary to flush its WAL. It exceeds ``wal_writer_delay``."""
+    standby_statement_wait_ms: ClassVar[int] = 30_000
+    """Wait of a transaction for its standby to catch up. It covers a failover, and a quiet primary's next flush."""
     late_failover_ms: ClassVar[int] = 10_000
     """After an outage of the DCS of this length, and for as long again, a failover that a proxy sees may be old."""
     standby_transaction_wait_ms: ClassVar[int] = 50

@@ -149,6 +149,10 @@ class PrimaryWalTracker:
         after = itertools.takewhile(lambda sample: sample[0] > mark.sample_number, reversed(self._samples))
         return min((position for _, position in after if position.epoch >= mark.epoch), default=None)
 
+    def limit_to_flushed(self, position: EpochLsn) -> EpochLsn:
+        """Return the part of ``position`` that the primary can send, which has all synchronous commits before it."""
+        return EpochLsn(position.epoch, self._flushed) if self.is_unflushed(position) else position
+
     def is_unflushed(self, position: EpochLsn) -> bool:
         """Return whether the primary could not yet send ``position`` when it was last sampled."""
         newest = self.latest

@@ -14,6 +14,7 @@ from holdfast.core.sql.traffic_class_hint import parse_traffic_class
 from holdfast.proxy.admission.admission import AdmissionFuture
 from holdfast.proxy.admission.quarantine import QuarantinePermit
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.protocol.prerequisites import read_first_executed
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
@@ -23,9 +24,9 @@ from holdfast.proxy.session.throttling import SessionThrottling, ThrottleHost
 
 _DEADLOCK_FIELD = b"\0C40P01\0"
 _UNSHED_COMMANDS = frozenset(
-    (b"set", b"reset", b"show", b"discard", b"deallocate", b"unlisten", b"close", b"commit", b"rollback")
+    (b"set", b"reset", b"show", b"discard", b"deallocate", b"unlisten", b"close", b"commit", b"rollback", b"end")
 )
-"""Drivers and pools send these to maintain a connection. The last two also release a prepared transaction's locks."""
+"""Drivers and pools send these to maintain a connection. COMMIT and ROLLBACK also end prepared transactions."""
 
 
 class SessionAdmission:
@@ -87,9 +88,11 @@ class SessionAdmission:
             return None
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
-        if self._has_locks or request.kind in (m.DESCRIBE, m.CLOSE, m.EXECUTE):  # an Execute follows its Bind
+        if self._has_locks or request.kind == m.EXECUTE:  # an Execute follows its Bind
             return None
         sql = request.sql
+        if request.kind in (m.DESCRIBE, m.CLOSE):  # a session survives only the rejection of a batch's first message
+            sql = read_first_executed(request.buffer, request.start, session.requests.texts)
         if sql is not None and all(statement.head[0] in _UNSHED_COMMANDS for statement in split_statements(sql)):
             return None
         # Reads on standbys need the primary now and then, for example to prepare a statement.

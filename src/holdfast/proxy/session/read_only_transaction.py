@@ -8,10 +8,15 @@ from typing import Final, Protocol
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.lexer import TransactionControl
 from holdfast.core.sql.read_only_transactions import PrimaryNeed, begins_read_only, rate_statements
-from holdfast.core.sql.script import classify_controls
+from holdfast.core.sql.script import analyze, classify_controls
 from holdfast.proxy.protocol.activity import CatalogCheckSchedule
 from holdfast.proxy.protocol.commit_tracking import build_hidden_command, build_hidden_sync
-from holdfast.proxy.protocol.prerequisites import is_preamble, read_first_executed, read_prerequisites
+from holdfast.proxy.protocol.prerequisites import (
+    is_preamble,
+    read_first_executed,
+    read_prerequisites,
+    runs_no_user_code,
+)
 from holdfast.proxy.protocol.proxy_commands import build_error_statement
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
@@ -26,12 +31,23 @@ _REFUSAL_SQL: Final = build_error_statement(
     "Make it the first statement of the transaction, omit READ ONLY, or SET holdfast.route = 'primary'.",
     "0A000",
 )
+_BEHIND_SQL: Final = build_error_statement(
+    "could not confirm that the standby of this read-only transaction has all earlier commits",
+    "Retry the transaction. If older data is acceptable, SET holdfast.route = 'auto'.",
+    "40001",
+)
+_CURSOR_COMMANDS: Final = frozenset((b"fetch", b"move", b"close"))
 
 
 class StandbySource(Protocol):
     """The members of `ReadRouter` that a transaction uses."""
 
+    @property
+    def needs_current_data(self) -> bool: ...
+
     async def acquire_for_transaction(self) -> RoutedWork | None: ...
+
+    async def wait_until_current(self) -> bool: ...
 
     def record_write(self) -> None: ...
 
@@ -52,6 +68,12 @@ class ReadOnlyTransaction:
         self._has_read = False
         self._is_end_sent = False
         self._has_failed = False
+        self.input_count = 0
+        """Number of times that data has arrived from the client."""
+        self._current_count = 0  # `input_count` at a time whose commits the standby has replayed
+        self._is_behind = False
+        self._is_repeatable = False
+        self._has_snapshot = False
 
     def try_open(self, data: bytes) -> bool:
         """Follow the transaction that ``data`` begins, if it is read-only. The session must be idle."""
@@ -62,6 +84,10 @@ class ReadOnlyTransaction:
         self._has_failed = False
         self._has_read = False
         self._is_end_sent = False
+        self._current_count = self.input_count
+        self._is_behind = False
+        self._is_repeatable = False
+        self._has_snapshot = False
         return True
 
     def close(self) -> None:
@@ -96,6 +122,8 @@ class ReadOnlyTransaction:
                 return move
             if need is PrimaryNeed.REQUIRED:
                 return Stall(build_hidden_command(_REFUSAL_SQL))
+        if is_on_standby and self._source.needs_current_data and (decision := self._await_commits(request)):
+            return decision
         is_outside = queue.is_idle and not _begins_transaction(request.buffer, request.start, session.requests.texts)
         if not is_on_standby and (need or self._is_end_sent or is_outside):
             self._source.record_write()
@@ -107,6 +135,36 @@ class ReadOnlyTransaction:
         self._has_read = self._has_read or (request.kind in (m.QUERY, m.BIND) and not is_preamble(sql))
         self._is_end_sent |= request.kind in EXECUTING_MESSAGES and not _ENDS.isdisjoint(controls)
         return None
+
+    def _await_commits(self, request: Request) -> Decision:
+        """Delay a message that may take a snapshot, until the standby has the commits from before it arrived."""
+        queue = self._session.response_queue
+        sql = request.sql or b""
+        facts = analyze(sql)
+        if not _ENDS.isdisjoint(facts.controls):  # the transaction may be chained
+            self._has_snapshot = False
+        if not self._has_snapshot and (b"isolation" in sql.lower() or not facts.is_known):
+            self._is_repeatable = len(facts.statements) == 1 and _begins_repeatable_read(sql)
+        if request.kind in (m.DESCRIBE, m.CLOSE, m.EXECUTE) or (self._is_repeatable and self._has_snapshot):
+            return None
+        if request.sql is not None and (runs_no_user_code(sql) or facts.command in _CURSOR_COMMANDS):
+            return None
+        if self._current_count == self.input_count:
+            self._has_snapshot |= facts.command in (b"select", b"with", b"table", b"declare", b"copy")
+            return None
+        if not self._is_behind:
+            return Stall() if queue.head is not None else Wait(self._catch_up)
+        if not queue.is_between_statements:
+            return self._end_batch()
+        self._is_behind = False
+        return plan_move(self._session) or Stall(build_hidden_command(_BEHIND_SQL))
+
+    async def _catch_up(self) -> None:
+        count = self.input_count
+        if await self._source.wait_until_current():
+            self._current_count = count
+        else:
+            self._is_behind = True
 
     def _is_session_eligible(self) -> bool:
         state = self._session.state
@@ -132,6 +190,12 @@ class ReadOnlyTransaction:
 
 def _begins_transaction(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bool:
     return begins_read_only(read_first_executed(buffer, start, texts))
+
+
+def _begins_repeatable_read(sql: bytes) -> bool:
+    return (
+        begins_read_only(sql) and b"committed" not in sql.lower() and analyze(sql).statements[0].has_word("repeatable")
+    )
 
 
 def _rate_objects(catalog: CatalogCheckSchedule, code: bytes, sql: bytes) -> PrimaryNeed:

@@ -22,6 +22,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.read_only_transactions import PrimaryNeed
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
@@ -191,8 +192,13 @@ class ReadRouter:
         return self._prefers_standbys and not get_proxy_setting(self._session.state.proxy_settings, ROUTE)
 
     @property
+    def needs_current_data(self) -> bool:
+        """True if the session uses standbys without having accepted older data than the primary's."""
+        return self._prefers_standbys and not self._is_auto
+
+    @property
     def is_served_by_standbys(self) -> bool:
-        """True if the class prefers standbys, unless the current read has found none in time while it was shed."""
+        """True if the class prefers standbys, unless the current read has found none."""
         return self._prefers_standbys and self._is_enabled and not self._has_missed_standbys
 
     def _may_use_standby(self, text: bytes) -> bool:
@@ -336,7 +342,7 @@ class ReadRouter:
         limit_ms = replicas.policy.read_wait_timeout_ms
         if is_shed:  # the alternative is an error
             limit_ms = max(limit_ms, admission.queue_timeout_ms(traffic_class))
-        if not self._is_auto:  # the session has not accepted older data than the primary's
+        if self.needs_current_data:
             self._write_mark = replicas.mark_write()
         flush_deadline_s = time.monotonic() + ProxyTimeouts.standby_flush_wait_ms / 1000
         flush_mark: WriteMark | None = None
@@ -344,7 +350,8 @@ class ReadRouter:
         try:
             async with asyncio.timeout(limit_ms / 1000):
                 while (is_shed or replicas.may_serve_reads) and self._may_use_standby(text or _ANY_TRANSACTION):
-                    if (work := self._try_acquire(caught_up, text)) is not None:
+                    may_be_deposed = self.needs_current_data and self._session.endpoint.is_lease_expired()
+                    if not may_be_deposed and (work := self._try_acquire(caught_up, text)) is not None:
                         return work
                     if readable and not caught_up and self._awaits_flush():
                         if flush_mark is not None and replicas.primary.find_covering_position(flush_mark) is not None:
@@ -354,10 +361,45 @@ class ReadRouter:
                             flush_mark = mark  # only a later sample tells a quiet primary from a slow agent
                     await replicas.wait_for_sample()
                     readable, caught_up = self._list_standbys()
+            self._has_missed_standbys = not replicas.may_serve_reads
         except TimeoutError:
-            self._has_missed_standbys = is_shed
+            self._has_missed_standbys = True  # shedding may begin while the read then waits for a primary
         self._count_on_primary(readable, caught_up)
         return None
+
+    async def wait_until_current(self) -> bool:
+        """Wait until the transaction's standby has all commits up to now. Return False if it does not catch up."""
+        session = self._session
+        replicas = self._replicas
+        work = session.routed
+        mark = replicas.mark_write()
+        flush_deadline_s = time.monotonic() + ProxyTimeouts.standby_flush_wait_ms / 1000
+        flush_mark: WriteMark | None = None
+        position: EpochLsn | None = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ProxyTimeouts.standby_statement_wait_ms / 1000):
+                while work is not None and work is session.routed:
+                    position = position or replicas.primary.find_covering_position(mark)
+                    if position is not None:
+                        # The primary cannot take over. Asynchronous commits have had time to be flushed.
+                        if flush_mark is not None and replicas.primary.find_covering_position(flush_mark) is not None:
+                            position = replicas.primary.limit_to_flushed(position)
+                        if self._has_reached(work, position):
+                            return True
+                        if replicas.primary.is_unflushed(position):
+                            next_mark = replicas.mark_write()
+                            if flush_mark is None and time.monotonic() > flush_deadline_s:
+                                flush_mark = next_mark
+                    await replicas.wait_for_sample()
+        return False
+
+    def _has_reached(self, work: RoutedWork, position: EpochLsn) -> bool:
+        """Return whether a standby has replayed ``position`` or has been promoted, and no newer primary can exist."""
+        endpoint = self._session.endpoint
+        primary = endpoint.routing.get_primary()
+        target = work.server.target
+        is_promoted = primary is not None and primary.node == target.node
+        return not endpoint.is_lease_expired() and (is_promoted or self._replicas.has_replayed(target, position))
 
     def _awaits_flush(self) -> bool:
         position = self._written_position
@@ -456,7 +498,10 @@ class ReadRouter:
 
 
 def _needs_primary(hazards: Hazards, text: bytes) -> bool:
-    """Return whether a read may leave session state, or is known to have an effect that rules out a second attempt."""
+    """Return whether a read may depend on its server, leave session state, or have an effect that rules out a retry."""
+    objects = hazards.primary_only
+    if objects and objects.is_named_in(text) and PrimaryNeed(objects.rate(text.lower(), text)) is PrimaryNeed.REQUIRED:
+        return True
     return hazards.is_named_in(text) or (hazards.untracked is not None and hazards.untracked.is_named_in(text))
 
 
