@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 def index() -> None:
     """List the indexes suggested for slow statements, and write migrations for them.
 
-    The primary's agent cancels statements that exceed the `statement_timeout_ms` of their class. If it cancels the same
-    statement repeatedly, it runs EXPLAIN and suggests an index that would avoid a sequential scan.
+    If a statement causes sustained load, or repeatedly exceeds the `statement_timeout_ms` of its class, the primary's
+    agent runs EXPLAIN and suggests an index that would avoid a sequential scan.
     """
 
 
@@ -71,5 +71,6 @@ def _format_suggestion(suggestion: IndexSuggestion) -> Iterator[str]:
     basis = "confirmed by the planner" if proposal.is_verified else "unverified estimate: hypopg is not installed"
     indent = " " * 14
     cancels = pluralize(suggestion.cancel_count, "time")
+    reason = f"canceled {cancels}" if suggestion.cancel_count else "caused sustained load"
     yield f"{indent}{proposal.database}: {proposal.display_name}, {proposal.cost_ratio:.0f} times cheaper ({basis})"
-    yield f"{indent}canceled {cancels}; estimated index size {proposal.size_bytes / 1024**2:.0f} MB"
+    yield f"{indent}{reason}; estimated index size {proposal.size_bytes / 1024**2:.0f} MB"

@@ -19,6 +19,8 @@ from holdfast.incident.forensics.capture.symptoms import parse_symptoms
 
 RECENT_MS = 15 * 60 * 1000
 """Period before an incident in which symptoms and policy changes count as possible causes."""
+INDEX_RECENT_MS = RECENT_MS + 3_600_000
+"""The same period for index suggestions. An agent analyzes a statement only once an hour."""
 CPU_PRESSURE_PERCENT = 60.0
 IO_PRESSURE_PERCENT = 50.0
 MEMORY_PRESSURE_PERCENT = 10.0
@@ -128,6 +130,7 @@ def find_causes(
         return ()
     return (
         *failures,
+        *_find_missing_indexes(history, (*earlier_events, *incident_events)),
         *_find_symptom_causes(history, (*earlier_events, *incident_events)),
         *_find_load_causes(health_events),
         *_find_prior_degradation(history, (*earlier_events, *incident_events), health_events),
@@ -187,6 +190,31 @@ def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iter
             ago = _format_offset(history.began_at_ms - event.time_ms)
             for finding in parse_symptoms(event.detail.get("symptoms")):
                 yield replace(finding, subject=finding.subject or event.source, detail=f"seen by {event.source}, {ago}")
+
+
+def _list_index_suggestions(history: FailoverHistory, events: Sequence[Event]) -> list[Event]:
+    """Return the old primary's last recent suggestion for each statement, newest first."""
+    newest: dict[str, Event] = {}
+    for event in reversed(events):
+        is_recent = -INDEX_RECENT_MS <= event.time_ms - history.began_at_ms <= _SYMPTOM_DELAY_MS
+        if event.kind == "index.suggested" and event.source == history.old_primary and is_recent:
+            newest.setdefault(str(event.detail.get("statement_id")), event)
+    return list(newest.values())[:_MAX_EVIDENCE]
+
+
+def _find_missing_indexes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Finding]:
+    for event in _list_index_suggestions(history, events):
+        detail = event.detail
+        yield Finding(
+            "missing_index",
+            Severity.WARNING,
+            f"a statement of {detail.get('user')} in {detail.get('database')} lacked an index on "
+            f"{detail.get('index')}: {detail.get('statement')}",
+            f"seen by {event.source}, {_format_offset(history.began_at_ms - event.time_ms)}; "
+            f"the index would make it {detail.get('gain')} times cheaper ({detail.get('how')})",
+            f"Write the migration with `holdfast check index migration {detail.get('statement_id')}`.",
+            event.source,
+        )
 
 
 def _format_offset(ms: float) -> str:

@@ -53,7 +53,9 @@ def create_services(token: Tokens, context: BackgroundContext) -> BackgroundServ
     backups = _create_backups(context, token)
     advisor = IndexAdvisor(context, instance)
     enforcer = ClassLimitEnforcer(context, instance, advisor.on_statement_stopped)
-    history = activity.ActivityService(context, instance, token, lambda: context.role.is_unused, get_topology)
+    history = activity.ActivityService(
+        context, instance, token, lambda: context.role.is_unused, get_topology, advisor.on_sample
+    )
     statistics = StatisticsService(instance, history.sampler, history.add_lag)
     monitor = statements.StatementMonitor(instance)
     peers = HttpPeerClient(settings.timeouts, token, tls=settings.tls)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -13,6 +13,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.health.activity import queries, rules
 from holdfast.health.activity.rules import BackendRow
+from holdfast.health.tuning.advisor.types import SlowExecution
 from holdfast.health.tuning.statements.queries import TEXT_LENGTH_MAX
 from holdfast.health.tuning.statements.rules import is_own_statement
 from holdfast.incident.activity.rules import REPORT_ROWS_MAX
@@ -39,6 +40,11 @@ _TEXTS_MAX: Final = 2000
 _VALUE_LIST: Final = re.compile(r"(?:\?|\$\d+)(?: ?, ?(?:\?|\$\d+)){3,}")
 _SESSION_ID: Final = re.compile(r"([^:]+):([0-9]{1,9}):\w+")
 _MOVED_ON: Final = "its transaction has ended or changed. `holdfast traffic activity` shows the current sessions"
+_SCAN_WAITS: Final = ("CPU", "IO:DataFileRead", "IO:AioIoCompletion")
+_SLOW_TRANSACTION_MS: Final = 50
+"""Age below which a sampled transaction counts as cheap, however frequent it is."""
+
+SampleCallback = Callable[[Iterable[SlowExecution]], None]
 
 
 class StopRefusedError(HoldfastError):
@@ -51,7 +57,8 @@ class StopRefusedError(HoldfastError):
 class ActivitySampler:
     """The sessions of one server. The methods raise `PostgresError`."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: Instance, on_sample: SampleCallback = lambda rows: None) -> None:
+        self._on_sample = on_sample
         self._instance = instance
         self._node = instance.node
         self._texts: dict[object, str] = {}
@@ -81,6 +88,7 @@ class ActivitySampler:
         waits_s = Counter[str]()
         by_query: dict[tuple[str, str, str], dict[str, int]] = defaultdict(dict)
         clients_s: dict[str, dict[str, int]] = defaultdict(Counter)
+        slow = []
         budget = NEW_TEXT_LENGTH_MAX
         for row in sorted(rows.values(), key=lambda row: -row.transaction_ms):
             if not row.wait or _is_monitoring(row):
@@ -97,6 +105,9 @@ class ActivitySampler:
             if (text := self._texts.get(key)) and not row.is_own and not is_own_statement(text):
                 times = by_query[row.database, row.user, text]
                 times[row.wait] = times.get(row.wait, 0) + weight_s
+                if _may_need_index(row):
+                    slow.append(SlowExecution(row.database, row.user, row.query, row.query_start, text))
+        self._on_sample(slow)
         statements = tuple(QueryTime(*key, times) for key, times in by_query.items())
         start_s = now_s - now_s % FINE_STEP_S
         return ActivityInterval(self._node, start_s, weight_s, dict(waits_s), statements, queues, dict(clients_s))
@@ -139,6 +150,11 @@ class ActivitySampler:
     async def _read_queues(self, now_s: int) -> tuple[LockQueue, ...]:
         rows, waits = await queries.list_lock_waits(self._instance, self._relation_names)
         return rules.build_queues(self._node, now_s, rows, waits, lambda pid: _get_text(rows[pid]))
+
+
+def _may_need_index(row: BackendRow) -> bool:
+    may_be_cut = len(row.query) == TEXT_LENGTH_MAX
+    return row.wait in _SCAN_WAITS and row.transaction_ms >= _SLOW_TRANSACTION_MS and bool(row.user) and not may_be_cut
 
 
 def _has_lock_waits(rows: Mapping[int, BackendRow]) -> bool:

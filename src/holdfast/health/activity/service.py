@@ -29,7 +29,7 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError, Postgr
 from holdfast.core.model.formatting import fold_statement
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.activity.proxy_counters import CounterReadings, measure_traffic, read_counters
-from holdfast.health.activity.sampler import ActivitySampler, StopRefusedError
+from holdfast.health.activity.sampler import ActivitySampler, SampleCallback, StopRefusedError
 from holdfast.incident.activity import types
 from holdfast.incident.activity.rules import SAMPLE_WEIGHT_MAX_S, sum_intervals, truncate_interval
 from holdfast.incident.activity.store import ActivityStore
@@ -57,9 +57,14 @@ _NO_STORE: Final = {"Cache-Control": "no-store"}
 class ActivityRecorder:
     """The history of one node, and its copy of the primary's."""
 
-    def __init__(self, instance: Instance, is_unused: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self,
+        instance: Instance,
+        is_unused: Callable[[], bool] = lambda: False,
+        on_sample: SampleCallback = lambda rows: None,
+    ) -> None:
         self._is_unused = is_unused
-        self.sampler = ActivitySampler(instance)
+        self.sampler = ActivitySampler(instance, on_sample)
         self.recent: deque[ActivityInterval] = deque(maxlen=RECENT_MAX)
         self.problem = ""
         """The reason why the last attempt to store intervals failed."""
@@ -136,12 +141,13 @@ class ActivityService:
         token: Tokens,
         is_unused: Callable[[], bool],
         get_topology: Callable[[], ClusterTopology],
+        on_sample: SampleCallback,
     ) -> None:
         self._agent = agent
         self._get_topology = get_topology
         self._instance = instance
         self._token = token
-        self._recorder = ActivityRecorder(instance, is_unused)
+        self._recorder = ActivityRecorder(instance, is_unused, on_sample)
         self.sampler = self._recorder.sampler
         self.add_lag = self._recorder.add_lag
         self._traffic: ActivityInterval | None = None

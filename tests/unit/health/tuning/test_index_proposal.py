@@ -10,7 +10,7 @@ import pytest
 from holdfast.health.tuning.advisor.index_rules import build_migration
 from holdfast.health.tuning.advisor.plan_conditions import ColumnPredicate, PredicateKind, ScanFilter, parse_filter
 from holdfast.health.tuning.advisor.proposal import find_seq_scans, propose_index
-from holdfast.health.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker
+from holdfast.health.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker, SustainedLoadTracker
 from holdfast.health.tuning.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
 
 ORDERS = TableStats(
@@ -183,6 +183,15 @@ def test_plan_is_analyzed_on_second_stop_and_at_most_hourly() -> None:
     assert tracker.record_stop("a", 3) is None
     assert tracker.record_stop("a", 2 + hour_ms) == 4
     assert tracker.record_stop("b", 2 + 25 * hour_ms) is None
+
+
+def test_sustained_load_is_analyzed_once_an_hour_but_single_or_rare_executions_never() -> None:
+    tracker = SustainedLoadTracker()
+    analyzed = []
+    for second in range(4000):
+        samples = {"frequent": str(second), "single": "0"} | ({} if second % 10 else {"rare": str(second)})
+        analyzed += [(key, second) for key in samples if tracker.record_sample(key, samples[key], 1000 * second)]
+    assert analyzed == [("frequent", 9), ("frequent", 3669)]
 
 
 def test_tracker_evicts_oldest_statements() -> None:

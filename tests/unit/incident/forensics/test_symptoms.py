@@ -159,3 +159,17 @@ def test_incident_causes_include_the_findings_of_the_periodic_check() -> None:
     observed = event(-60_000, "n1", "health.observed", 1, None, symptoms=encode_symptoms([finding]))
     (incident,) = build_incidents([CREATED, SERVING, observed, *failover(0, "n1", "n2", 2)])
     assert replace(finding, detail="seen by n1, 1 min 0 s before") in incident.causes
+
+
+@pytest.mark.parametrize(
+    ("minutes", "source", "is_cause"), [(-1, "n1", True), (-61, "n1", True), (-80, "n1", False), (-1, "n2", False)]
+)
+def test_recent_index_suggestion_of_old_primary_is_a_cause(minutes: int, source: str, is_cause: bool) -> None:
+    detail = {"statement_id": "5c1f", "statement": "select from t where a = ?", "index": "public.t (a)"}
+    suggested = event(minutes * 60_000, source, "index.suggested", 1, None, **detail)
+    (incident,) = build_incidents([CREATED, SERVING, suggested, suggested, *failover(0, "n1", "n2", 2)])
+    causes = [cause for cause in incident.causes if cause.code == "missing_index"]
+    assert len(causes) == is_cause
+    for cause in causes:
+        assert cause.message.endswith("public.t (a): select from t where a = ?")
+        assert "holdfast check index migration 5c1f" in cause.remedy

@@ -238,7 +238,7 @@ class ClusterFacts:
     databases: dict[str, DatabaseFacts] = field(default_factory=dict)
     samples: list[list[WriterSample]] = field(default_factory=list)
     suggestions: list[tuple[IndexProposal, str]] = field(default_factory=list)
-    """Missing indexes for statements that were canceled repeatedly, each with its ID in `holdfast check index list`."""
+    """Missing indexes that the agents have suggested, each with its ID in `holdfast check index list`."""
     unchecked: list[Finding] = field(default_factory=list)
 
     @property

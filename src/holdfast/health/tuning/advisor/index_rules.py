@@ -135,7 +135,7 @@ def _sum_scans(database: DatabaseFacts, oid: int) -> tuple[int, int]:
 
 def check_missing_indexes(facts: ClusterFacts) -> Iterator[Finding]:
     advised: dict[tuple[str, str, str], set[tuple[str, ...]]] = defaultdict(set)
-    candidates = [(p, f"statement {key}, which was canceled repeatedly,", key) for p, key in facts.suggestions]
+    candidates = [(p, f"statement {key}", key) for p, key in facts.suggestions]
     for database in facts.databases.values():
         candidates += [(p, f"query ID {key} ({calls:,} calls)", "") for p, key, calls in database.statements.proposals]
     for proposal, statement, key in candidates:

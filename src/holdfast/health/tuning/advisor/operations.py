@@ -28,7 +28,7 @@ class SuggestionStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class IndexSuggestion:
-    """Index suggested for a statement that was stopped repeatedly."""
+    """Index suggested for a statement that was stopped repeatedly or, if ``cancel_count`` is 0, caused load."""
 
     id: str
     """Fingerprint of the statement."""

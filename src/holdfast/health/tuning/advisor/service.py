@@ -1,9 +1,10 @@
-"""Agent service that analyzes repeatedly stopped statements on the primary and records index suggestions."""
+"""Agent service that analyzes expensive statements on the primary and records index suggestions."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import structlog
@@ -12,8 +13,8 @@ from holdfast.api.service import AgentContext
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.sql.fingerprint import Fingerprint, fingerprint
 from holdfast.health.tuning.advisor.queries import suggest_index
-from holdfast.health.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker
-from holdfast.health.tuning.advisor.types import IndexProposal
+from holdfast.health.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker, SustainedLoadTracker
+from holdfast.health.tuning.advisor.types import IndexProposal, SlowExecution
 from holdfast.health.tuning.workload.rules import LimitViolation
 from holdfast.postgres.instance import Instance
 from holdfast.system.clock import monotonic_ms
@@ -24,6 +25,9 @@ MAX_PENDING_PLANS: Final = 20
 """Queue length. The oldest request is dropped on overflow."""
 
 _TRIGGER_RULES: Final = ("limit.statement", "limit.cpu", "limit.blocking")
+_MAX_ATTEMPTS: Final = 3
+_SLOW_ATTEMPT_MS: Final = 1000
+"""Duration from which a failed analysis may have met a statement timeout on a saturated server, and is repeated."""
 
 
 class _PlanRequest(NamedTuple):
@@ -34,6 +38,8 @@ class _PlanRequest(NamedTuple):
     database: str
     text: str
     cancel_count: int
+    """0 for a statement that has caused sustained load."""
+    attempt: int = 1
 
 
 class IndexAdvisor:
@@ -44,6 +50,7 @@ class IndexAdvisor:
         self._instance = instance
         self._timeouts = agent.settings.timeouts
         self._offenders = StoppedStatementTracker()
+        self._load = SustainedLoadTracker()
         self._pending: deque[_PlanRequest] = deque(maxlen=MAX_PENDING_PLANS)
         self._has_pending = asyncio.Event()
         self._last_proposals: dict[str, IndexProposal] = {}
@@ -60,6 +67,16 @@ class IndexAdvisor:
             self._pending.append(_PlanRequest(statement, session.user, session.database, session.query, cancel_count))
             self._has_pending.set()
 
+    def on_sample(self, rows: Iterable[SlowExecution]) -> None:
+        """Queue the statements that cause sustained load, given a sample of the activity history. Does not block."""
+        if not self._agent.serves_writes() or self._agent.policy.paused:
+            return
+        for row in rows:
+            if self._load.record_sample((row.database, row.user, row.normalized), row.query_start, monotonic_ms()):
+                statement = fingerprint(row.query.encode(errors="replace"))
+                self._pending.append(_PlanRequest(statement, row.user, row.database, row.query, cancel_count=0))
+                self._has_pending.set()
+
     async def run(self) -> None:
         while True:
             await self._has_pending.wait()
@@ -68,11 +85,14 @@ class IndexAdvisor:
                 await self._analyze(self._pending.popleft())
 
     async def _analyze(self, request: _PlanRequest) -> None:
+        started_ms = monotonic_ms()
         try:
             async with asyncio.timeout(self._timeouts.index_advice_timeout_ms / 1000):
                 proposal = await suggest_index(self._instance, request.database, request.user, request.text)
         except (PostgresError, TimeoutError) as error:
             log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "timeout")
+            if request.attempt < _MAX_ATTEMPTS and monotonic_ms() - started_ms >= _SLOW_ATTEMPT_MS:
+                self._pending.append(request._replace(attempt=request.attempt + 1))
             return
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             # Client input must not crash the agent. Log only the type, because the message may quote the statement.
@@ -82,10 +102,13 @@ class IndexAdvisor:
             log.info("index.none", statement_id=request.fingerprint.id)
             return
         previous = self._last_proposals.get(request.fingerprint.id)
-        if previous is None or (previous.display_name, previous.is_verified) != (
-            proposal.display_name,
-            proposal.is_verified,
-        ):
+        is_known = (
+            previous is not None
+            and previous.display_name == proposal.display_name
+            and previous.is_verified == proposal.is_verified
+        )
+        # Sustained load is recorded each time, because an incident report considers only recent events.
+        if not is_known or not request.cancel_count:
             self._last_proposals[request.fingerprint.id] = proposal
             if len(self._last_proposals) > STATEMENTS_MAX:
                 del self._last_proposals[next(iter(self._last_proposals))]

@@ -1,7 +1,9 @@
-"""Tracking of repeatedly stopped statements, to decide when to analyze their plans."""
+"""Tracking of statements that are stopped repeatedly or cause sustained load, to decide when to analyze their plans."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,6 +13,9 @@ RETENTION_MS: Final = 86_400_000
 EXPLAIN_INTERVAL_MS: Final = 3_600_000
 """Minimum interval between analyses of one statement, whose plan may change with the statistics."""
 STATEMENTS_MAX: Final = 500
+LOAD_SAMPLES_MIN: Final = 10
+LOAD_WINDOW_MS: Final = 60_000
+"""With a sample each second, sustained load is at least a sixth of one session's time."""
 
 
 @dataclass(slots=True)
@@ -42,3 +47,27 @@ class StoppedStatementTracker:
             return None
         record.last_explained_ms = now_ms
         return record.stops
+
+
+class SustainedLoadTracker:
+    """Counts of the samples in which each statement was at work."""
+
+    def __init__(self) -> None:
+        self._window_end_ms = 0
+        self._samples: dict[Hashable, Counter[str]] = {}
+        self._explained_ms: dict[Hashable, int] = {}
+
+    def record_sample(self, key: Hashable, execution: str, now_ms: int) -> bool:
+        """Count a sample, and return whether to analyze the statement now. A single execution never needs that."""
+        if now_ms >= self._window_end_ms:
+            self._window_end_ms = now_ms + LOAD_WINDOW_MS
+            self._samples.clear()
+            self._explained_ms = {k: ms for k, ms in self._explained_ms.items() if now_ms - ms < EXPLAIN_INTERVAL_MS}
+        if key in self._explained_ms:
+            return False
+        executions = self._samples.setdefault(key, Counter())
+        executions[execution] += 1
+        if len(executions) < 2 or executions.total() < LOAD_SAMPLES_MIN:
+            return False
+        self._explained_ms[key] = now_ms
+        return True

@@ -11,6 +11,17 @@ from holdfast.core.model.quoting import format_name, quote_identifier
 
 
 @dataclass(frozen=True, slots=True)
+class SlowExecution:
+    """A statement that a sample has found on a CPU or reading a table. ``query`` has literals."""
+
+    database: str
+    user: str
+    query: str
+    query_start: str
+    normalized: str
+
+
+@dataclass(frozen=True, slots=True)
 class ColumnStats:
     """Column with its statistics from pg_stats."""
 
