@@ -6,6 +6,7 @@ import importlib
 import pkgutil
 
 import shop_drills
+from shop_drills.peak_hour.scenario import PEAK_HOUR as PEAK_HOUR
 from shop_drills.runner import Demo, Series
 from shop_drills.trial import ShopDrill
 

@@ -28,6 +28,7 @@ from holdfast.api.requests import send_request
 from holdfast.core.config.toml_writer import to_toml
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.configs import build_proxy_settings
@@ -67,26 +68,38 @@ class Deployment:
     The components are ``app1``, ``app2``, ``nginx1``, ``nginx2``, ``valkey``, ``queue``, ``provider1``, ``provider2``,
     ``recommendations``, ``worker1`` (and any other number), ``proxy1`` and ``proxy2``. None restarts by itself, whereas
     an agent restarts its PostgreSQL server.
+
+    With a `HostCluster`, the shop uses its proxies, and whatever needs `cluster`, such as nginx, is not available.
     """
 
-    def __init__(self, cluster: LocalCluster, spawner: Spawner, http: aiohttp.ClientSession) -> None:
-        self.cluster = cluster
+    def __init__(self, cluster: LocalCluster | HostCluster, spawner: Spawner, http: aiohttp.ClientSession) -> None:
+        self._cluster = cluster
         self.http = http
-        self.directory = cluster.layout.root / "shop"
+        root = cluster.layout.root if isinstance(cluster, LocalCluster) else cluster.bed.root / "logs"
+        self.directory = root / "shop"
         """Files of the processes, which `reset` removes."""
         self.components: tuple[str, ...] = ()
         self.disabled: frozenset[str] = frozenset()
         self._reservations = {name: _reserve_port() for name in _LISTENERS}
         self.ports: dict[str, int] = {name: held.getsockname()[1] for name, held in self._reservations.items()}
-        self.ports["proxy1"] = cluster.file.ports.write
+        if isinstance(cluster, LocalCluster):
+            self.ports["proxy1"] = cluster.file.ports.write
         self._spawner = spawner
         self._secret = secrets.token_hex(16)
         self._processes: dict[str, ProcessHandle] = {}
         self._cleanup = contextlib.AsyncExitStack()
 
     @property
+    def cluster(self) -> LocalCluster:
+        if not isinstance(self._cluster, LocalCluster):
+            raise FaultInjectionError("this step requires a cluster on loopback")
+        return self._cluster
+
+    @property
     def dsn(self) -> str:
-        """The application's connection string, which lists proxy1 and then proxy2."""
+        """The application's connection string, which lists proxy1 and then proxy2, or the proxies of the hosts."""
+        if isinstance(self._cluster, HostCluster):
+            return self._cluster.write_dsns[0]
         first, second = map(self._address, PROXIES)
         return self.cluster.write_dsn.replace(f"@{first}/", f"@{first},{second}/")
 
@@ -258,7 +271,7 @@ class Deployment:
     async def primary(self, *, other_than: str | None = None) -> str:
         """Wait for a node other than ``other_than`` to accept writes, and return its name."""
         deadline = time.monotonic() + _TIMEOUT_S
-        while (node := await self.cluster.find_serving_primary()) is None or node == other_than:
+        while (node := await self._cluster.find_serving_primary()) is None or node == other_than:
             if time.monotonic() > deadline:
                 raise FaultInjectionError(f"timed out after {_TIMEOUT_S} s waiting for a new primary")
             await asyncio.sleep(0.05)
@@ -279,11 +292,16 @@ class Deployment:
         node = await self.primary()
         if (postmaster := find_postmaster(self.cluster.layout.data_dir(node))) is None:
             raise FaultInjectionError(f"could not stop PostgreSQL on {node}: it is not running")
+        await self.freeze_server(postmaster)
+        return node
+
+    async def freeze_server(self, postmaster: ProcessHandle) -> list[ProcessHandle]:
+        """Send SIGSTOP to a postmaster and its children, and return them."""
         postmaster.send_signal(signal.SIGSTOP)
         processes = await asyncio.to_thread(_list_family, postmaster)
         _send_signal(processes, signal.SIGSTOP)
         await self._await_stop(processes)
-        return node
+        return processes
 
     async def pause_replay(self, node: str) -> None:
         """Pause WAL replay on a standby until `resume_replay` or the end of the trial."""
@@ -316,7 +334,7 @@ class Deployment:
 
         It runs as the application's role on the primary, or as superuser on ``node``.
         """
-        dsn = await (self.cluster.direct_dsn(node) if node else self.cluster.reader_dsn(await self.primary()))
+        dsn = await (self._cluster.direct_dsn(node) if node else self._cluster.reader_dsn(await self.primary()))
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=10) as session:
             cursor = await session.execute(statement.encode(), parameters)
             return await cursor.fetchall() if cursor.description else []
@@ -367,6 +385,11 @@ def _send_signal(processes: Iterable[ProcessHandle], number: signal.Signals) -> 
         process.send_signal(number)
 
 
+def open_http_session() -> aiohttp.ClientSession:
+    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)  # shorter than that of any server
+    return aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar())
+
+
 @contextlib.asynccontextmanager
 async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
     """Start a temporary cluster; `Deployment.reset` then starts the shop. Nothing outlives this process."""
@@ -374,9 +397,8 @@ async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
         _find_server(package)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # for thousands of sockets
-    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)  # shorter than that of any server
     async with (
-        aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as http,
+        open_http_session() as http,
         open_spawner() as spawner,
         temporary_cluster(nodes=3, progress=report, with_proxy=False) as cluster,
     ):

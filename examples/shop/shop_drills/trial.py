@@ -175,7 +175,7 @@ class Trial:
         for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome
-        await self._check_invariants()
+        await self.check_invariants()
         if self._delays_ms:
             self.result.generator_delay_p99_ms = round(percentile(self._delays_ms, 99), 1)
             if (median_ms := percentile(self._delays_ms, 50)) > _MAX_MEDIAN_DELAY_MS:
@@ -184,7 +184,7 @@ class Trial:
                     "or more; run the drill on an idle machine"
                 )
 
-    async def _check_invariants(self) -> None:
+    async def check_invariants(self) -> None:
         orders = await self.shop.query("SELECT id::text, customer, request_key FROM orders")
         # Two orders for one request count as one purchase.
         purchases = {order: (customer, key or order) for order, customer, key in orders}

@@ -240,6 +240,7 @@ def test_shop_gets_its_own_environment_and_a_missing_server(clone: Clone, machin
     assert (prefix / "holdfast-programs/valkey/bin/valkey-server").exists()
     later = clone.run("lab", "drill", "run", "shop-stampede,shop-hot-key")
     assert (later.invocation["prefix"], later.errors) == (str(prefix), NO_COMPILER)
+    assert clone.run("lab", "drill", "run", "peak-hour").invocation["prefix"] == str(prefix)
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root runs servers as another user")

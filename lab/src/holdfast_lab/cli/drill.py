@@ -40,6 +40,7 @@ REPLAY_DRILL = "transaction-replay"
 APPLICATIONS_DRILL = "applications"
 ISOLATION_DRILL = "isolation"
 MIGRATION_DRILL = "online-migration"
+PEAK_HOUR_DRILL = "peak-hour"
 HISTORY_FILE = "history.jsonl"
 
 
@@ -104,6 +105,9 @@ def _is_shop(name: str) -> bool:
 
 
 def _find_standalone(name: str) -> StandaloneDrill:
+    if name == PEAK_HOUR_DRILL:
+        peak_hour: StandaloneDrill = import_shop_catalogue().PEAK_HOUR
+        return peak_hour
     if not _is_shop(name):
         return _load_standalone()[name]
     shop = import_shop_catalogue()
@@ -116,7 +120,7 @@ def _find_standalone(name: str) -> StandaloneDrill:
 
 
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
-    names = [*_load_catalogue(), *_load_standalone(), SHOP, ALL]
+    names = [*_load_catalogue(), *_load_standalone(), PEAK_HOUR_DRILL, SHOP, ALL]
     if value not in names and not _is_shop(value):
         raise click.BadParameter(f"unknown drill {value!r}; choose from {', '.join(names)}.")
     return value
@@ -128,7 +132,7 @@ def list_drills(as_json: bool) -> None:
     """List the available drills."""
     drills: list[Drill | StandaloneDrill] = [*_load_catalogue().values(), *_load_standalone().values()]
     try:
-        drills += import_shop_catalogue().list_series()
+        drills += [_find_standalone(PEAK_HOUR_DRILL), *import_shop_catalogue().list_series()]
     except HostEnvironmentError:
         click.echo("note: the shop's drills are listed once `./holdfast demo shop` has run in a clone", err=True)
     if as_json:
@@ -212,6 +216,12 @@ def list_drills(as_json: bool) -> None:
     help="Run only this trial of a shop drill (protection and rate factor), and keep its logs.",
 )
 @click.option("--faults", metavar="REGEX", default=None, help="Run only the matching faults of latent-faults.")
+@click.option(
+    "--without",
+    type=click.Choice(("isolation", "shedding", "snapshot", "ramp")),
+    default=None,
+    help="Disable this response in the cluster of peak-hour, which must then fail.",
+)
 @click.pass_context
 def run_drill(
     ctx: click.Context,
@@ -232,6 +242,7 @@ def run_drill(
     minutes: int | None,
     faults: str | None,
     trial: str | None,
+    without: str | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes.
 
@@ -252,6 +263,8 @@ def run_drill(
         raise click.UsageError("--minutes is for soak and soak-steady.")
     if faults is not None and name != "latent-faults":
         raise click.UsageError("--faults is for latent-faults.")
+    if without is not None and name != PEAK_HOUR_DRILL:
+        raise click.UsageError(f"--without is for {PEAK_HOUR_DRILL}.")
     if trial is not None and not _is_shop(name):
         raise click.UsageError("--trial is for the drills of the shop.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
@@ -261,7 +274,11 @@ def run_drill(
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
         selected = _find_standalone(name)
-        ctx.exit(run_standalone(selected, drill_args, repository, crashes, trial, rows, minutes, faults, switchovers))
+        ctx.exit(
+            run_standalone(
+                selected, drill_args, repository, crashes, trial, rows, minutes, faults, switchovers, without
+            )
+        )
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")

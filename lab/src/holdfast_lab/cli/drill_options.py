@@ -101,6 +101,7 @@ def run_standalone(
     minutes: int | None = None,
     faults: str | None = None,
     switchovers: int | None = None,
+    without: str | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -113,7 +114,17 @@ def run_standalone(
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     options = StandaloneOptions(
-        steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes, faults, switchovers
+        steps,
+        drill_args.seed,
+        drill_args.report_dir,
+        repository,
+        crashes,
+        trial,
+        rows,
+        minutes,
+        faults,
+        switchovers,
+        without,
     )
     result = run_async(drill.execute(options))
     for target in result.targets:

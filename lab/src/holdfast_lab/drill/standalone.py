@@ -12,7 +12,7 @@ from holdfast_lab.drill.results.measurement import Measurement
 
 @dataclass(frozen=True, slots=True)
 class StandaloneOptions:
-    """The options of a run. Each of the last seven applies to some drills only."""
+    """The options of a run. Each of the last eight applies to some drills only."""
 
     report: Callable[[str], None]
     """Prints a line of progress."""
@@ -25,6 +25,7 @@ class StandaloneOptions:
     minutes: int | None = None
     faults: str | None = None
     switchovers: int | None = None
+    without: str | None = None
 
 
 class StandaloneResult(Protocol):

@@ -45,6 +45,34 @@ class ApplicationsResult:
     targets: list[Measurement] = field(default_factory=list)
 
 
+def build_connection_variables(
+    cluster: HostCluster, host: str, port: int, database: str = APP_DATABASE
+) -> dict[str, str]:
+    """Return the environment with which a program connects. It contains a password."""
+    ca_file = str(cluster.directory / "operator/ca.crt")
+    return {
+        "PGHOST": host,
+        "PGPORT": str(port),
+        "PGDATABASE": database,
+        "PGUSER": APP_USER,
+        "PGPASSWORD": cluster.app_password,
+        "PGSSLMODE": "verify-full",
+        "PGSSLROOTCERT": ca_file,
+        "JDBC_URL": build_connection_strings([f"{host}:{port}"], ca_file, database).jdbc,
+    }
+
+
+async def fetch_stored_rows(application: Application, dsn: str) -> checks.StoredRows:
+    owned = f"BETWEEN {application.accounts[0]} AND {application.accounts[-1]}"
+    queries = (
+        f"SELECT id, writes, balance FROM accounts WHERE id {owned}",
+        f"SELECT account_id, request, id FROM orders WHERE account_id {owned}",
+        f"SELECT items.request, order_id FROM items JOIN orders ON orders.id = order_id WHERE account_id {owned}",
+        f"SELECT account_id, request, balance FROM payments WHERE account_id {owned}",
+    )
+    return checks.StoredRows(*[await fetch(dsn, query) for query in queries])
+
+
 class _ApplicationsRun:
     def __init__(self, cluster: HostCluster, options: StandaloneOptions) -> None:
         self._cluster = cluster
@@ -78,17 +106,7 @@ class _ApplicationsRun:
             await self._check_rows(application, self._control.dsn if application.is_direct else primary_dsn)
 
     def _add_application(self, framework: Framework, host: str, port: int, *, is_direct: bool) -> Application:
-        ca_file = str(self._cluster.directory / "operator/ca.crt")
-        variables = {
-            "PGHOST": host,
-            "PGPORT": str(port),
-            "PGDATABASE": APP_DATABASE,
-            "PGUSER": APP_USER,
-            "PGPASSWORD": self._cluster.app_password,
-            "PGSSLMODE": "verify-full",
-            "PGSSLROOTCERT": ca_file,
-            "JDBC_URL": build_connection_strings([f"{host}:{port}"], ca_file, APP_DATABASE).jdbc,
-        }
+        variables = build_connection_variables(self._cluster, host, port)
         application = Application(framework, len(self._applications), variables, self._context, is_direct=is_direct)
         self._applications.append(application)
         return application
@@ -147,14 +165,7 @@ class _ApplicationsRun:
             )
 
     async def _check_rows(self, application: Application, dsn: str) -> None:
-        owned = f"BETWEEN {application.accounts[0]} AND {application.accounts[-1]}"
-        queries = (
-            f"SELECT id, writes, balance FROM accounts WHERE id {owned}",
-            f"SELECT account_id, request, id FROM orders WHERE account_id {owned}",
-            f"SELECT items.request, order_id FROM items JOIN orders ON orders.id = order_id WHERE account_id {owned}",
-            f"SELECT account_id, request, balance FROM payments WHERE account_id {owned}",
-        )
-        stored = checks.StoredRows(*[await fetch(dsn, query) for query in queries])
+        stored = await fetch_stored_rows(application, dsn)
         requests = application.requests
         lost, problems = checks.check_requests(requests, stored)
         self.result.acknowledged += sum(r.kind is not RequestKind.READ and r.value is not None for r in requests)

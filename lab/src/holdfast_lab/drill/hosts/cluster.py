@@ -85,12 +85,12 @@ class HostCluster(ClusterClient):
         source = self.directory / "hosts" / host.name
         if (agent := source / "config/agent.toml").exists():
             for name, value in self._parameters.items():
-                _add_setting(agent, "postgres", f'parameters."{name}"', value)
+                add_setting(agent, "postgres", f'parameters."{name}"', value)
         pool_mode = self._pooling if isinstance(self._pooling, str) else self._pooling.get(host.name, "session")
         if pool_mode != "session" and (proxy := source / "config/proxy.toml").exists():
-            _add_setting(proxy, "proxy", "pool_mode", pool_mode)
+            add_setting(proxy, "proxy", "pool_mode", pool_mode)
         if self.proxy_workers is not None and (proxy := source / "config/proxy.toml").exists():
-            _add_setting(proxy, "proxy", "workers", self.proxy_workers)
+            add_setting(proxy, "proxy", "workers", self.proxy_workers)
         shutil.copytree(source, host.path(f"/root/{host.name}"))
 
     def _find_file(self, host: str, name: str) -> Path:
@@ -311,8 +311,9 @@ def _rotate(names: Sequence[str], first: int) -> tuple[str, ...]:
     return (*names[first:], *names[:first])
 
 
-def _add_setting(path: Path, section: str, name: str, value: str | int) -> None:
-    before, after = path.read_text().split(f"\n[{section}]\n")
+def add_setting(path: Path, section: str, name: str, value: str | int | list[str]) -> None:
+    """Add a setting to a TOML file, with its section if that is missing."""
+    before, _, after = path.read_text().partition(f"\n[{section}]\n")
     path.write_text(f"{before}\n[{section}]\n{name} = {json.dumps(value)}\n{after}")
 
 

@@ -332,6 +332,11 @@ def create_network(region: int = 0) -> None:
     _run("ip", "address", "add", f"10.77.{SUBNETS[region]}.1/{PREFIX_BITS + 1}", "dev", BRIDGES[region])
 
 
+def add_client_address(address: str) -> None:
+    """Give the clients' host a further address in the first region, which only sockets that bind to it use."""
+    _run("ip", "address", "add", f"{address}/32", "dev", BRIDGES[0])
+
+
 def find_neighbor(address: str, hosts: Iterable[NamespaceHost]) -> str | None:
     """Return the name of the host to which the clients' host sends packets for `address`, if its ARP cache has one."""
     entry = _run("ip", "neighbor", "show", "to", address)
