@@ -15,10 +15,12 @@ from holdfast.health.activity import queries, rules, service
 from holdfast.health.activity.sampler import ActivitySampler, StopRefusedError
 from holdfast.health.response.queries import sample_server
 from holdfast.health.response.usage import UsageHistory
+from holdfast.health.tuning.advisor.types import SlowExecution
 from holdfast.incident.activity.store import ActivityStore, decode_slots
 from holdfast.incident.activity.types import StopAction, StopRequest
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.relation_names import RelationNames
+from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.lab import PARAMETERS, Lab, new_incarnation
 
 pytestmark = pytest.mark.live
@@ -166,3 +168,16 @@ async def test_locks_name_their_table_in_another_database(lab: Lab) -> None:
     assert waits[reader].lock.startswith("AccessShareLock on relation ")
     await holder.execute("ROLLBACK")
     await asyncio.gather(reading, writing)
+
+
+async def test_sample_offers_working_but_not_waiting_statements_for_index_advice(lab: Lab) -> None:
+    instance = (await lab.primary("a")).instance
+    _, sleeping = await start_waiting(lab, "SELECT pg_sleep(600)")
+    statement = "SELECT count(*) FROM (SELECT generate_series(1, 1000000000000)) numbers"
+    working = asyncio.create_task((await lab.connect("a")).execute(statement.encode()))
+    is_slow = f"query = '{statement}' AND now() - xact_start > '0.1 s'"
+    await lab.until_rows("a", f"SELECT FROM pg_stat_activity WHERE {is_slow}")
+    offered: list[SlowExecution] = []
+    await ActivitySampler(instance, offered.extend).sample(0, 1)
+    await cancel_and_wait(sleeping, working)
+    assert [execution.query for execution in offered] == [statement]
