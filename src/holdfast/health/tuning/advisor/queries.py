@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
@@ -78,21 +78,31 @@ async def read_table(fetch: Fetch, schema: str, name: str) -> TableStats | None:
     )
 
 
-async def suggest_index(instance: Instance, database: str, user: str, text: str) -> IndexProposal | None:
+async def suggest_index(
+    instance: Instance, database: str, user: str, text: str, settings: Mapping[str, str] | None = None
+) -> IndexProposal | None:
     """Return an index that would make the statement much cheaper, or None. The statement is never executed.
 
-    Raises `PlanUnavailableError` or `PostgresError`.
+    ``settings`` override the limits of the sessions. Raises `PlanUnavailableError` or `PostgresError`.
     """
     dsn = make_conninfo(instance.build_superuser_conninfo(), dbname=database)
-    async with aclosing(new_admin_session(instance, database, settings=_CATALOG_SETTINGS)) as session:
-        return await find_index(dsn, session.fetch, database, user, text)
+    limits = {**_CATALOG_SETTINGS, **(settings or {})}
+    async with aclosing(new_admin_session(instance, database, settings=limits)) as session:
+        return await find_index(dsn, session.fetch, database, user, text, settings=settings)
 
 
 async def find_index(
-    dsn: str, fetch: Fetch, database: str, user: str, text: str, *, is_complete: bool = False
+    dsn: str,
+    fetch: Fetch,
+    database: str,
+    user: str,
+    text: str,
+    *,
+    is_complete: bool = False,
+    settings: Mapping[str, str] | None = None,
 ) -> IndexProposal | None:
     """Implement `suggest_index`. ``dsn`` and ``fetch`` are the superuser's, for ``database``."""
-    plan_of = partial(make_plan, dsn, user, text, is_complete=is_complete)
+    plan_of = partial(make_plan, dsn, user, text, is_complete=is_complete, settings=settings)
     plan = await plan_of()
     table_names = sorted({(scan.schema, scan.table) for scan in find_seq_scans(plan)})[:MAX_TABLES]
     tables = [table for name in table_names if (table := await read_table(fetch, *name)) is not None]

@@ -25,9 +25,8 @@ MAX_PENDING_PLANS: Final = 20
 """Queue length. The oldest request is dropped on overflow."""
 
 _TRIGGER_RULES: Final = ("limit.statement", "limit.cpu", "limit.blocking")
-_MAX_ATTEMPTS: Final = 3
-_SLOW_ATTEMPT_MS: Final = 1000
-"""Duration from which a failed analysis may have met a statement timeout on a saturated server, and is repeated."""
+_SETTINGS: Final = {"statement_timeout": "15s"}
+"""On a saturated server, even a catalog query can take seconds."""
 
 
 class _PlanRequest(NamedTuple):
@@ -39,7 +38,6 @@ class _PlanRequest(NamedTuple):
     text: str
     cancel_count: int
     """0 for a statement that has caused sustained load."""
-    attempt: int = 1
 
 
 class IndexAdvisor:
@@ -85,14 +83,11 @@ class IndexAdvisor:
                 await self._analyze(self._pending.popleft())
 
     async def _analyze(self, request: _PlanRequest) -> None:
-        started_ms = monotonic_ms()
         try:
             async with asyncio.timeout(self._timeouts.index_advice_timeout_ms / 1000):
-                proposal = await suggest_index(self._instance, request.database, request.user, request.text)
+                proposal = await suggest_index(self._instance, request.database, request.user, request.text, _SETTINGS)
         except (PostgresError, TimeoutError) as error:
             log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "timeout")
-            if request.attempt < _MAX_ATTEMPTS and monotonic_ms() - started_ms >= _SLOW_ATTEMPT_MS:
-                self._pending.append(request._replace(attempt=request.attempt + 1))
             return
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             # Client input must not crash the agent. Log only the type, because the message may quote the statement.
