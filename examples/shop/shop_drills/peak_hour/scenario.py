@@ -418,7 +418,6 @@ async def run_peak_hour(options: StandaloneOptions) -> PeakHourResult:
         progress=options.report,
         declaration={"hooks": hooks},
         volumes=dict.fromkeys((_PRIMARY, *_STANDBYS), Volume(VolumeKind.BTRFS, 4096)),
-        with_cpu_groups=True,
         install=False,
     )
     async with hosts as cluster, open_http_session() as http, open_spawner() as spawner:
