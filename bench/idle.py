@@ -59,12 +59,12 @@ def report_progress(message: str) -> None:
     print(f"  {message}", file=sys.stderr)
 
 
-def find_host_processes(cluster: HostCluster) -> Processes:
+def find_host_processes(cluster: HostCluster, units: Mapping[str, str] = UNITS) -> Processes:
     services = {}
-    for node in cluster.nodes:
-        handles = {component: cluster.hosts[node].find_main_process(unit) for component, unit in UNITS.items()}
+    for node in cluster.hosts:
+        handles = {component: cluster.hosts[node].find_main_process(unit) for component, unit in units.items()}
         if cluster.vip is None:
-            del handles["vip"]
+            handles.pop("vip", None)
         for component, handle in {**handles, POSTGRESQL: cluster.postmaster(node)}.items():
             if handle is None:
                 raise SystemExit(f"could not find the process of {component} on {node}")
@@ -122,13 +122,15 @@ def measure_memory_mb(services: Processes) -> Figures:
     return add_total(memory_mb)
 
 
-async def run_pgbench(cluster: HostCluster, *options: str) -> None:
-    parameters = conninfo_to_dict(cluster.write_dsns[0])
+async def run_pgbench(cluster: HostCluster, *options: str, dsn: str | None = None) -> str:
+    """Return the output of pgbench, which by default connects to the first proxy. Raises SystemExit."""
+    parameters = conninfo_to_dict(dsn or cluster.write_dsns[0])
     environment = {**os.environ, "PGPASSWORD": str(parameters.pop("password"))}
     command = [str(cluster.bed.postgresql.bin_dir / "pgbench"), *options, make_conninfo("", **parameters)]
     done = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
     if done.returncode != 0:
         raise SystemExit(f"pgbench failed: {done.stderr}")
+    return done.stdout
 
 
 async def measure_hosts(seconds: int) -> dict[str, Figures]:
