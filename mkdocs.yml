@@ -132,6 +132,7 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md
+      - comparison.md
       - concepts/durability.md
       - concepts/inventory.md
       - concepts/failure-detection.md
@@ -151,7 +152,12 @@ nav:
       - internals/architecture.md
       - internals/scenarios.md
       - internals/guarantee-tests.md
+      - internals/glossary.md
       - internals/protocol.md
+      - internals/failure-detection.md
+      - internals/durability.md
+      - internals/superuser.md
+      - internals/virtual-address.md
       - internals/background-process.md
       - internals/rejoin.md
       - internals/repairs.md

@@ -1,3 +1,3 @@
-"""High availability for PostgreSQL. docs/internals/architecture.md describes the packages and their layers."""
+"""High availability for PostgreSQL. CONTRIBUTING.md describes the packages and their layers."""
 
 __version__ = "0.3.0"

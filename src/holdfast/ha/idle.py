@@ -1,4 +1,4 @@
-"""Recognition of a healthy cluster with at most light traffic (docs/concepts/failure-detection.md, "Idle clusters").
+"""Recognition of a healthy cluster with at most light traffic (docs/internals/failure-detection.md, "Idle clusters").
 
 Safety does not depend on it: it only lengthens the intervals of checks. Anything unknown means "not idle".
 """

@@ -1,4 +1,4 @@
-"""Longer timeouts while a node is short of CPU time (docs/concepts/failure-detection.md, "CPU starvation").
+"""Longer timeouts while a node is short of CPU time (docs/internals/failure-detection.md, "CPU starvation").
 
 A process that waits for a CPU during nine tenths of the time has a slowdown of 10. Each agent reports its slowdown, and
 the timeouts that declare something failed are multiplied by it. This is the rule of a `Deadline` in the form that the
