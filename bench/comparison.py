@@ -104,8 +104,9 @@ async def wait_for_redundancy(stack: Stack) -> str:
 
 
 async def check_parameters(cluster: HostCluster, primary: str) -> None:
-    """Raise SystemExit unless the server has the parameters that all systems must share."""
-    dsn = await cluster.reader_dsn(primary)
+    """Raise SystemExit unless a standby has the parameters that all systems must share."""
+    # The timers of the WAL receiver matter only on a standby.
+    dsn = await cluster.reader_dsn(next(node for node in cluster.hosts if node != primary))
     for name, value in {**PARAMETERS, "data_checksums": "on"}.items():
         if (actual := await query_value(dsn, f"SHOW {name}", TIMEOUT_S)) != value:
             raise SystemExit(f"{name} is {actual} instead of {value}: update patroni_stack.PARAMETERS")

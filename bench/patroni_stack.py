@@ -290,7 +290,9 @@ def _configure_pgbouncer(host: Host) -> str:
         "server_login_retry = 0.1",  # the default of 15 s would outlast a restart of PostgreSQL
         "log_connections = 0",
         "log_disconnections = 0",
+        "server_tls_sslmode = disable",
         "client_tls_sslmode = require",
+        f"client_tls_ca_file = {_CONFIG_DIR}/ca.crt",  # unused, but the hosts lack the default file
         f"client_tls_cert_file = {_CONFIG_DIR}/pgbouncer.pem",
         f"client_tls_key_file = {_CONFIG_DIR}/pgbouncer.pem",
     ]
