@@ -138,6 +138,8 @@ async def measure_throughput(stack: Stack) -> dict[str, float]:
         for route, dsn in routes.items():
             output = await idle.run_pgbench(cluster, *options, f"--time={LOAD_S}", dsn=dsn)
             tps[f"{load} through {route}"] = float(re.findall(r"tps = ([\d.]+)", output)[0])
+            # The last lines include the duration of the logins, which shortens the measured period.
+            report_progress(f"{load} through {route}: {'; '.join(output.splitlines()[-2:])}")
     return tps
 
 
