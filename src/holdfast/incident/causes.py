@@ -194,9 +194,11 @@ def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iter
 
 def _list_index_suggestions(history: FailoverHistory, events: Sequence[Event]) -> list[Event]:
     """Return the old primary's last recent suggestion for each statement, newest first."""
+    # An incident can begin with the overload, long before the primary fails.
+    until_ms = (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
     newest: dict[str, Event] = {}
     for event in reversed(events):
-        is_recent = -INDEX_RECENT_MS <= event.time_ms - history.began_at_ms <= _SYMPTOM_DELAY_MS
+        is_recent = -INDEX_RECENT_MS <= event.time_ms - history.began_at_ms <= until_ms
         if event.kind == "index.suggested" and event.source == history.old_primary and is_recent:
             newest.setdefault(str(event.detail.get("statement_id")), event)
     return list(newest.values())[:_MAX_EVIDENCE]

@@ -173,3 +173,11 @@ def test_recent_index_suggestion_of_old_primary_is_a_cause(minutes: int, source:
     for cause in causes:
         assert cause.message.endswith("public.t (a): select from t where a = ?")
         assert "holdfast check index migration 5c1f" in cause.remedy
+
+
+def test_index_suggestion_during_the_overload_that_began_an_incident_is_a_cause() -> None:
+    slow = event(-30_000, "n2", "health_status.changed", 1, "health.slow", about="n1", state="overloaded")
+    suggested = event(-15_000, "n1", "index.suggested", 1, None, statement_id="5c1f")
+    (incident,) = build_incidents([CREATED, SERVING, slow, suggested, *failover(0, "n1", "n2", 2)])
+    assert incident.history.began_at_ms == slow.time_ms
+    assert "missing_index" in [cause.code for cause in incident.causes]
