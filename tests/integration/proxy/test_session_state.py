@@ -17,6 +17,7 @@ import pytest
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.catalog import CatalogCache
+from holdfast.proxy.session.session import Session
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import Server
@@ -396,6 +397,19 @@ async def test_late_discovery_retires_pooled_connection(
     catalog.due_s = 0
     await other.execute("select 1")
     assert await fetch(other, TENANT) == ""
+
+
+async def test_session_that_ends_in_a_state_check_first_receives_its_result(
+    pooled: Cluster, shared_primary: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install(shared_primary, ENTER + "create table t (a text)")
+    client = await connect()
+    await client.execute("select 1")
+    monkeypatch.setattr(Session, "_complete_state_check", lambda session, _: session.terminate(m.fatal("57P01", "x")))
+    await client.execute("insert into t values (enter())")
+    assert shared_primary.query("table state.t", "app") == [("a",)]
+    with pytest.raises(psycopg.OperationalError):
+        await client.execute("select 1")
 
 
 async def test_failover_restores_state_or_ends_session(pair: Pair, connect: Connect) -> None:
