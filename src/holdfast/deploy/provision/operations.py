@@ -357,7 +357,7 @@ class _Planner:
             if (hook := self._read_vip_hook()) is not None:
                 self._files[f"{prefix}/vip/hook"] = hook
         if "helper" in services and inventory.hooks.grow_volumes:
-            self._files[f"{prefix}/helper/grow"] = self._read_grow_script()
+            self._update_grow_script(f"{prefix}/helper/grow")
         history = self._extend_history(host, prefix)
         for name, text in rendering.render_installer(inventory, host, services, history).items():
             self._files[f"{prefix}/{name}"] = text
@@ -402,11 +402,16 @@ class _Planner:
             return self._before.get(f"hosts/{self._previous.proxy_hosts[0].name}/vip/hook")
         return _read_script(self._setup.vip_hook, "vip_hook")
 
-    def _read_grow_script(self) -> str:
-        path = self._setup.hooks.grow_script
-        if self._is_addition:  # an added node gets the script of the others
-            path = self._plan.directory / "hosts" / self._previous.list_names("node")[0] / "helper/grow"
-        return rendering.read_default_grow_script() if path is None else _read_script(path, "hooks.grow_script")
+    def _update_grow_script(self, name: str) -> None:
+        if not self._is_addition:
+            path = self._setup.hooks.grow_script
+            text = rendering.read_default_grow_script() if path is None else _read_script(path, "hooks.grow_script")
+            self._merge(name, text, text)
+        elif name not in self._files:  # an added node gets the script of the others
+            first = f"hosts/{self._previous.list_names('node')[0]}/helper/grow"
+            self._files[name] = _read_script(self._plan.directory / first, "hooks.grow_script")
+            if first in self._generated:
+                self._generated[name] = self._generated[first]
 
     def _extend_history(self, host: Host, prefix: str) -> dict[str, object]:
         """Return the revisions of a host's directory, and the digests of all versions of its files, oldest first."""

@@ -290,3 +290,12 @@ def test_hooks_are_added_and_removed_without_a_restart_of_postgresql(machine: Ma
     run_init(machine.directory)
     assert "disable --now holdfast-helper" in machine.install().warnings[0]
     assert read_tree(machine.config) == plain
+
+
+def test_edit_of_the_growth_script_is_kept(machine: Machine) -> None:
+    hooks = {"grow_volumes": {"/srv": {"ceiling_gib": 1}}}
+    run_init(machine.directory, hooks=hooks)
+    edit(machine.directory / "hosts/n1/helper/grow", "    enlarge_device\n", "    enlarge-my-device\n")
+    run_init(machine.directory, hooks=hooks)
+    machine.install()
+    assert "enlarge-my-device" in (machine.root / "etc/holdfast-helper/grow").read_text()
