@@ -15,7 +15,8 @@ from holdfast.deploy.helper import grow_volume
 from holdfast.deploy.provision.rendering import read_default_grow_script
 from holdfast.postgres.snapshots import create_snapshot, list_snapshots, remove_snapshot
 from holdfast.system.helper_client import CeilingError
-from tests.support.volumes import GIB, build_fill_script, mount_volume, run
+from tests.support.regions import read_commands
+from tests.support.volumes import GIB, build_fill_script, expect_release, mount_volume, private_mounts, run
 
 SCRIPT = read_default_grow_script()
 
@@ -105,3 +106,18 @@ def test_snapshots_outlast_the_data_directory_and_are_bounded_without_an_agent(d
     assert (kept / "data/base/1/2").read_text() == "rows"
     with pytest.raises(OSError, match="Read-only"):
         (kept / "data/base/1/2").unlink()
+
+
+def test_repeating_the_manual_does_not_replace_the_image_of_a_mounted_volume(tmp_path: Path) -> None:
+    script = read_commands("admin/first-response.md", "Growing a volume")[0]
+    script = script.replace("/var/lib", str(tmp_path)).replace("/etc", str(tmp_path)).replace("2GiB", "256MiB")
+    command = "env", f"LIBMOUNT_FSTAB={tmp_path}/fstab", "sh", "-c", f"{script}\ntrue"
+    image = tmp_path / "holdfast.img"
+    with private_mounts():
+        run(*command)
+        inode = image.stat().st_ino
+        with expect_release(image):
+            run(*command)
+            run("umount", tmp_path / "holdfast")
+    assert image.stat().st_ino == inode
+    image.unlink()
