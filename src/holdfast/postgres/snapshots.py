@@ -10,7 +10,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,7 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.system.file_status import find_paths, is_symlink, path_exists
 
 RETENTION_COUNT: Final = 3
+_INCIDENT_DURATION: Final = timedelta(days=1)
 _PARTIAL: Final = ".partial"
 """Suffix of a snapshot that is being created or removed."""
 _NAME: Final = re.compile(r"\d{8}T\d{6}\.\d{3}Z-epoch-\d+(\.partial)?")
@@ -40,24 +41,35 @@ def list_snapshots(data_dir: Path) -> list[Path]:
     return [path for path in find_paths(get_snapshots_dir(data_dir), "*") if _NAME.fullmatch(path.name)]
 
 
+def compute_min_free_bytes(total_bytes: int) -> int:
+    """Return the space that copies for diagnosis must leave on a volume."""
+    return min(total_bytes // 4, _AMPLE_BYTES)
+
+
 def is_short_of_space(free_bytes: int, total_bytes: int) -> bool:
-    return free_bytes < max(total_bytes // 10, min(total_bytes // 4, _AMPLE_BYTES))
+    return free_bytes < max(total_bytes // 10, compute_min_free_bytes(total_bytes))
 
 
-def select_expired(snapshots: Sequence[Path], free_bytes: int, total_bytes: int) -> dict[Path, str]:
+def select_expired(snapshots: Sequence[Path], free_bytes: int, total_bytes: int, now: datetime) -> dict[Path, str]:
     """Return those of `list_snapshots` that are to be removed, each with the reason."""
     if is_short_of_space(free_bytes, total_bytes):
         return dict.fromkeys(snapshots, "the volume is short of space")
     complete = [path for path in snapshots if path.suffix != _PARTIAL]
     # The command may still be creating the last one.
     expired = {path: "it is incomplete" for path in snapshots[:-1] if path not in complete}
-    return expired | dict.fromkeys(complete[:-RETENTION_COUNT], f"there are {RETENTION_COUNT} newer ones")
+    # A server that crashes repeatedly would within seconds displace the only snapshot that precedes every recovery.
+    since = f"{now - _INCIDENT_DURATION:%Y%m%dT%H%M%S}"
+    older = complete[: 1 - RETENTION_COUNT]
+    if older:
+        older.remove(next((path for path in older if path.name >= since), older[-1]))
+    return expired | dict.fromkeys(older, f"only {RETENTION_COUNT} are kept")
 
 
-def require_self_contained(data_dir: Path) -> None:
+def require_self_contained(data_dir: Path, *, lists_tables: bool = True) -> None:
     """Raise `HostEnvironmentError` if a link, a mount or a nested subvolume leads to files of the server.
 
     A snapshot would lack those files, and a server on its copy would follow the links. Also raises `OSError`.
+    Without ``lists_tables``, it omits the files of the databases, of which there can be millions.
     """
     data_dir = data_dir.resolve()
     device = data_dir.stat().st_dev
@@ -72,10 +84,11 @@ def require_self_contained(data_dir: Path) -> None:
                 f"{entry.path} is a link, a mount point or a subvolume, so a snapshot of {data_dir} is incomplete: "
                 "keep the WAL and all tables in the data directory"
             )
-        pending += os.scandir(entry.path)
+        if lists_tables or Path(entry.path).parent != data_dir / "base":
+            pending += os.scandir(entry.path)
 
 
-def find_subvolume(data_dir: Path) -> Path:
+def find_subvolume(data_dir: Path, *, lists_tables: bool = True) -> Path:
     """Return the subvolume with all of a resolved data directory. Raises `HostEnvironmentError` and `OSError`."""
     file_systems = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
     mount_point = max(filter(data_dir.is_relative_to, file_systems), default=Path("/"))
@@ -90,7 +103,7 @@ def find_subvolume(data_dir: Path) -> Path:
         raise HostEnvironmentError(
             f"the subvolume of {data_dir} does not belong to the server's user: {hint}, and change its owner"
         )
-    require_self_contained(data_dir)
+    require_self_contained(data_dir, lists_tables=lists_tables)
     return subvolume
 
 

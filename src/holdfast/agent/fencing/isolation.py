@@ -129,7 +129,9 @@ class NodeIsolation:
         """Status text that names the blocked connections, the active methods and any failures."""
         active = [entry for entry in self._methods if entry.active]
         failed = [f"{entry.method.name} failed: {entry.error}" for entry in self._methods if entry.error is not None]
-        if not active and not failed:
+        # A new agent removes any former rules as a precaution. A failure to do so does not isolate the node.
+        has_begun = self.blocks_clients or self._saved_state is not None or self._since_ms is not None
+        if not active and not (failed and has_begun):
             return None
         method_names = ", ".join(entry.method.name for entry in active) or "no method yet"
         return "; ".join((f"{self._describe_blocked()} are blocked (by {method_names}) {self._reason}", *failed))

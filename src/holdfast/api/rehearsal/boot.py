@@ -16,7 +16,7 @@ from holdfast.core.config.settings import parse_client_settings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.rehearsal import RehearsalKind
 from holdfast.dcs.local_member import ENVIRONMENT_FILE, UNIT, LocalMember, find_process, read_environment_file
-from holdfast.system import systemd, virtual_address
+from holdfast.system import helper_client, systemd, virtual_address
 from holdfast.system.disk import DiskExecutor
 
 _SET_AT_START: Final = ("ETCD_INITIAL_CLUSTER", "ETCD_FORCE_NEW_CLUSTER")
@@ -55,6 +55,8 @@ class BootRehearsals:
         units = [self._unit, UNIT] if has_member else [self._unit]
         if self._unit == "holdfast-proxy" and os.path.exists(virtual_address.RUNTIME_DIR):
             units.append("holdfast-vip")
+        if self._unit == "holdfast-agent" and os.path.exists(helper_client.SOCKET_PATH.parent):
+            units.append("holdfast-helper")
         if disabled := [unit for unit in units if not systemd.is_enabled(unit)]:
             raise ConfigurationError(f"disabled or masked: {', '.join(disabled)}")
 

@@ -44,7 +44,7 @@ GROUPS: Final = (
     ),
     CodeGroup(
         "inodes temp_files archiver region_slot standby_slot slot wal_size data_growth disk_filling disk_full "
-        "writes_restricted volume_at_ceiling volume_not_grown snapshot_not_removed",
+        "writes_restricted volume_at_ceiling volume_not_grown snapshot_not_removed snapshot_unavailable helper_stopped",
         Area.NOW,
         "runbooks/disk-exhaustion.md",
         "Free space or enlarge the volume. Do not remove files from pg_wal. On that host, run `df -h` and `df -i`.",

@@ -181,6 +181,7 @@ class FirstResponder:
 
     def _list_findings(self) -> Iterator[Finding]:
         yield from self._maintenance.findings.values()
+        yield from self._maintenance.hook_findings
         for volume, problem in self._list_shortages():
             detail = f"{problem.message[0].upper()}{problem.message[1:]}."
             if volume.is_rejecting and "disk.reject-writes" in self._actions:

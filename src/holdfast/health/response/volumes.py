@@ -1,15 +1,17 @@
-"""The agent's tasks that grow its volumes, and that remove snapshots before they fill one."""
+"""The agent's tasks that grow its volumes, remove snapshots before they fill one, and check the host's hooks."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 import structlog
 
 from holdfast.api.service import AgentContext
+from holdfast.core.config.settings import NodeSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.findings import Finding, Severity
@@ -17,12 +19,28 @@ from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes
 from holdfast.health.response.disk_rules import needs_growth
 from holdfast.postgres import snapshots
-from holdfast.system import schedule
+from holdfast.system import helper_client, schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import DiskExecutor
+from holdfast.system.file_status import path_exists
 from holdfast.system.helper_client import CeilingError, ask_helper
 
 log = structlog.get_logger(__name__)
+
+
+def check_hooks(settings: NodeSettings) -> list[Finding]:
+    """Return a finding for each supplied hook that would fail when it is needed. Blocks, and raises `OSError`."""
+    problems = {}
+    has_firewall = settings.isolation.enabled and settings.isolation.nftables
+    needs_helper = settings.hooks.grow_volumes or (has_firewall and path_exists(helper_client.CONFIG_FILE))
+    if needs_helper and not path_exists(helper_client.SOCKET_PATH):
+        problems["helper_stopped"] = "holdfast-helper is not running: run `systemctl start holdfast-helper`"
+    if settings.capture.snapshot_command[-2:] == ("run", "btrfs-snapshot"):
+        try:
+            snapshots.find_subvolume(settings.postgres.data_dir.resolve(), lists_tables=False)
+        except HostEnvironmentError as error:
+            problems["snapshot_unavailable"] = f"a volume snapshot would fail, because {error}"
+    return [Finding(code, Severity.WARNING, message) for code, message in problems.items()]
 
 
 class VolumeMaintenance:
@@ -34,12 +52,24 @@ class VolumeMaintenance:
         self._retry_at_ms: dict[Path, int] = {}
         self.findings: dict[Path, Finding] = {}
         """The last failure for each mount point or snapshot that still needs an action."""
+        self.hook_findings: list[Finding] = []
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_snapshots())
+            group.create_task(self._watch_hooks())
             for mount_point in set(self._agent.settings.hooks.grow_volumes):
                 group.create_task(self._watch_volume(mount_point))
+
+    async def _watch_hooks(self) -> None:
+        settings = self._agent.settings
+        if not (settings.hooks.grow_volumes or settings.isolation.nftables or settings.capture.snapshot_command):
+            return
+        async for _ in schedule.every(Timeouts.volume_retry_interval_ms / 1000):
+            try:
+                self.hook_findings = await self._disk.call("hooks", partial(check_hooks, settings), None)
+            except OSError as error:  # a clone may be replacing the directory
+                log.debug("hooks.unreadable", error=str(error))
 
     def _is_due(self, path: Path) -> bool:
         return path not in self.findings or monotonic_ms() >= self._retry_at_ms[path]
@@ -93,7 +123,7 @@ class VolumeMaintenance:
     async def _remove_expired(self, found: list[Path]) -> None:
         agent = self._agent
         usage = await self._disk.call("snapshots", partial(shutil.disk_usage, found[0].parent), None)
-        for path, reason in snapshots.select_expired(found, usage.free, usage.total).items():
+        for path, reason in snapshots.select_expired(found, usage.free, usage.total, datetime.now(UTC)).items():
             if not self._is_due(path):
                 continue
             try:
