@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,7 +14,8 @@ from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPo
 from holdfast.backup.recovery import REPLAY_SETTINGS, Recovery, change_owner, open_isolated_server
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.core.model.capture import CaptureFileKind, CaptureManifest
-from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError
+from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.incident.forensics.capture.repository import FILES_DIR, decrypt_capture, verify_capture
 from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree
@@ -22,13 +23,15 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import InstanceLayout, read_system_identifier
 from holdfast.postgres.process import Postmaster
-from holdfast.postgres.snapshots import require_self_contained
+from holdfast.postgres.snapshots import compute_min_free_bytes, require_self_contained
 from holdfast.postgres.wal.control_file import ControlFile, WalEndFinder, read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_segment_number
 from holdfast.system.account import OsUser
 from holdfast.system.file_status import find_paths, path_exists
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
+_SPACE_INTERVAL_S = 0.1
 _SETTINGS = {"default_transaction_read_only": "on"}
 _EXCLUDED = ("pg_wal", "pg_replslot", "postmaster.pid", "standby.signal", "recovery.signal", "tablespace_map")
 _DIRECTORIES = (
@@ -46,6 +49,35 @@ class SavedNode:
     data_dir: Path
     end_of_wal: WalPosition
     has_data_files: bool
+
+
+async def run_while_space_lasts(work_dir: Path, work: Callable[[], Awaitable[None]]) -> None:
+    """Run ``work``, but cancel it and raise `HostEnvironmentError` before the volume of ``work_dir`` is full.
+
+    A live server may share that volume. The need is not known in advance, because a copy with reflinks takes space
+    only as either server writes.
+    """
+    _require_space(work_dir)
+    task = asyncio.ensure_future(work())
+    try:
+        while not task.done():
+            _require_space(work_dir)
+            await asyncio.wait([task], timeout=_SPACE_INTERVAL_S)
+        task.result()
+    finally:
+        await cancel_and_wait(task)
+
+
+def _require_space(work_dir: Path) -> None:
+    try:
+        usage = shutil.disk_usage(work_dir)
+    except OSError as error:
+        raise HostEnvironmentError(f"could not use {work_dir}: {error.strerror}. Choose another directory") from error
+    if usage.free < (min_bytes := compute_min_free_bytes(usage.total)):
+        raise HostEnvironmentError(
+            f"the temporary server would leave less than {format_bytes(min_bytes)} free in {work_dir}: "
+            "name a larger volume with --work-dir"
+        )
 
 
 def describe_capture(capture: CaptureManifest, data_dir: Path) -> SavedNode:
@@ -67,6 +99,8 @@ async def inspect_snapshot(data_dir: Path, installation: Installation) -> SavedN
         raise ConfigurationError(f"a server is running in {data_dir}: name the data directory inside a snapshot")
     layout = InstanceLayout(data_dir, data_dir, None)
     try:
+        if (major := layout.read_major_version()) not in (None, installation.major):
+            raise HostEnvironmentError(f"the snapshot needs PostgreSQL {major}: install postgresql-{major}")
         if not layout.is_complete() or path_exists(data_dir / "backup_label"):
             raise BackupError(f"{data_dir} was saved during a rewind, a clone or a restore: use an earlier snapshot")
         await run_in_thread(require_self_contained, data_dir)

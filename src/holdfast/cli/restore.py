@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 _PROGRESS_STEPS = 1000
+_NODE_VOLUME = Path("/var/lib/holdfast")
 _LOCAL_SOURCE = "a local cluster's directory, " if has_local_clusters() else ""
 
 
@@ -143,7 +144,7 @@ def restore(
             )
         if options.directory is not None:
             raise click.UsageError(f"--{kind} creates no cluster: use --work-dir instead of --dir.")
-        run_async(_serve_saved_node(options, saved_dir, kind))
+        run_async(_examine(options, saved_dir, kind))
         return
     if options.work_dir is not None:
         raise click.UsageError("--work-dir applies only to --capture and --snapshot.")
@@ -315,6 +316,16 @@ async def _open_source(options: _Options, work_dir: Path, time_ms: float | None 
         if options.timeline is not None:
             raise click.UsageError("A restore of Holdfast's backups follows the committed history: omit --timeline.")
         return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
+
+
+async def _examine(options: _Options, directory: Path, kind: str) -> None:
+    from holdfast.backup.captured_node import run_while_space_lasts
+    from holdfast.system.account import refuse_root
+
+    work_dir = options.work_dir or Path(tempfile.gettempdir())
+    # On a node, the live server has the user that also owns the temporary server's directory.
+    refuse_root(directory, work_dir, options.config, _NODE_VOLUME)
+    await run_while_space_lasts(work_dir, lambda: _serve_saved_node(options, directory, kind))
 
 
 async def _serve_saved_node(options: _Options, directory: Path, kind: str) -> None:

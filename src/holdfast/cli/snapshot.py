@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
@@ -21,8 +22,11 @@ def btrfs_snapshot(data_dir: Path, epoch: int, dry_run: bool, as_json: bool) -> 
     This is a command for capture.snapshot_command, to which the agent passes DATA_DIR. Run it as the agent's user.
     """
     from holdfast.postgres.snapshots import create_snapshot
+    from holdfast.system.account import refuse_root
 
     try:
+        if "HOLDFAST_DATA_DIR" not in os.environ:  # an agent may itself run as root
+            refuse_root(data_dir)
         path = create_snapshot(data_dir, epoch, dry_run=dry_run)
     except OSError as error:
         raise HostEnvironmentError(f"could not take a snapshot of {data_dir}: {error}") from error

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import pwd
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 
@@ -23,6 +25,25 @@ def is_running_as(name: str) -> bool:
         return pwd.getpwuid(os.geteuid()).pw_name == name
     except KeyError:
         return False
+
+
+def refuse_root(*paths: Path | None) -> None:
+    """Raise `ConfigurationError` if this process is root, and one of the paths belongs to another user.
+
+    That user could redirect root's writes with a link, and could not use the files that root creates.
+    """
+    if os.geteuid() != 0:
+        return
+    for path in filter(None, paths):
+        try:
+            uid = path.lstat().st_uid or path.stat().st_uid
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        if uid != 0:
+            owner = f"'#{uid}'"
+            with suppress(KeyError):
+                owner = pwd.getpwuid(uid).pw_name
+            raise ConfigurationError(f"{path} belongs to {owner}: run this command with `sudo -u {owner}`")
 
 
 def resolve_os_user(os_user: str | None) -> OsUser | None:

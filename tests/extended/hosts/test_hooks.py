@@ -92,7 +92,9 @@ async def check_hang(cluster: HostCluster, host: Host) -> None:
 
 
 async def check_sandbox(cluster: HostCluster, host: Host) -> None:
-    assert "a server is running" in host.attempt(f"holdfast restore --snapshot {DATA_DIR}").stderr
+    of_live_data = f"holdfast restore --snapshot {DATA_DIR} --work-dir {VOLUME_DIR}"
+    assert "belongs to postgres" in host.attempt(of_live_data).stderr
+    assert "a server is running" in host.attempt(f"runuser -u postgres -- {of_live_data}").stderr
     host.run(f"({START_SNAPSHOT}) > sandbox.log 2>&1 &")
     await wait_for_success(host, "grep -E 'Ctrl-C|Error' sandbox.log")
     output = host.path("/root/sandbox.log").read_text()

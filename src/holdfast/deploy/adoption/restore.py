@@ -36,7 +36,7 @@ from holdfast.core.model.inventory import format_names
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.deploy.adoption.files import PATRONI_FILES, find_owner
+from holdfast.deploy.adoption.files import PATRONI_FILES
 from holdfast.deploy.adoption.restored_configuration import ConfigurationInstaller, adapt_policy, convert_backup_files
 from holdfast.postgres.config import (
     REPLICATION_ROLE,
@@ -53,6 +53,7 @@ from holdfast.postgres.programs import run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
+from holdfast.system.account import refuse_root
 from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import lock_exclusively, make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
@@ -143,11 +144,7 @@ def _list_changes(before: StoredConfiguration, after: StoredConfiguration) -> li
 
 def require_agent_user(config: Path, settings: NodeSettings) -> None:
     """Raise `ConfigurationError` if root would act on files that the agent's user can change, or could not read."""
-    for path in (config, settings.node.state_dir):
-        if path_exists(path) and (owner := find_owner(path)) is not None and owner.uid != 0:
-            raise ConfigurationError(
-                f"{path} belongs to {path.owner()}: run this command with `sudo -u {path.owner()}`"
-            )
+    refuse_root(config, settings.node.state_dir)
 
 
 def check_destination(request: RestoreRequest) -> None:
