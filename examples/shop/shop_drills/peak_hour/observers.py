@@ -47,6 +47,21 @@ async def repeat_statement(dsn: str, statement: str) -> None:
         await asyncio.sleep(_RECONNECT_DELAY_S)
 
 
+async def probe_background_class(dsn: str, errors: list[str]) -> None:
+    """Run a non-essential statement twice a second until cancelled, and append its errors to ``errors``."""
+    options = "-c holdfast.class=background -c holdfast.survivable_errors=on"
+    while True:
+        with contextlib.suppress(psycopg.OperationalError):
+            async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, options=options) as session:
+                while not session.closed:
+                    try:
+                        await session.execute("SELECT max(id) FROM products", prepare=False)
+                    except psycopg.OperationalError as error:
+                        errors.append(f"{error.sqlstate} {error.diag.message_primary}")
+                    await asyncio.sleep(_RECONNECT_DELAY_S)
+        await asyncio.sleep(_RECONNECT_DELAY_S)
+
+
 async def sample_server(dsn: str, samples: list[ServerSample]) -> None:
     """Append to ``samples`` until cancelled."""
     while True:

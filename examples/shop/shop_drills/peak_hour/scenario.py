@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import shlex
 import signal
@@ -66,6 +67,7 @@ _QUERY_SESSIONS: Final = 12
 _SATURATION_S: Final = 30
 _MAX_SHARE_PERCENT: Final = 25
 """Share of a CPU above which a backend had too few competitors, so that the run proves nothing."""
+_SHOP_NICENESS: Final = -10
 _TARGET_STALL_S: Final = 5
 _POLL_INTERVAL_S: Final = 0.05
 _CONTROL_FILE: Final = "global/pg_control"
@@ -136,6 +138,13 @@ async def _run_command(cluster: HostCluster, *arguments: str) -> str:
     return done.stdout
 
 
+def _prioritize(pid: int) -> None:
+    """Let a process run ahead of the hosts, as on a machine of its own. The fault must saturate only the database."""
+    os.setpriority(os.PRIO_PROCESS, pid, _SHOP_NICENESS)
+    with contextlib.suppress(FileNotFoundError):  # with autogroups, only that of the session counts (sched(7))
+        Path(f"/proc/{pid}/autogroup").write_text(str(_SHOP_NICENESS))
+
+
 def _list_proxy_files(proxies: list[ProcessHandle]) -> set[str]:
     pids = [proxy.pid for proxy in proxies]
     return observers.list_open_files([*pids, *find_descendants(*pids)])
@@ -158,6 +167,7 @@ class _PeakHourRun:
         self._checkouts = Replies()
         self._updates = Replies()
         self._samples: dict[str, list[ServerSample]] = {node: [] for node in (_PRIMARY, *_STANDBYS)}
+        self._background_errors: list[str] = []
         self._filtered_s: float | None = None
         self.result = PeakHourResult(cluster.postgresql_version, options.without)
 
@@ -168,6 +178,7 @@ class _PeakHourRun:
             hikari = trial.start(self._hikari.run())
             trial.confirm(await _poll(lambda: self._hikari.has_served_all_clients(0)), "HikariCP serves requests")
             await self._start_ramp_clients()
+            trial.start(observers.probe_background_class(self._shop.dsn, self._background_errors))
             purchases = trial.load(self._buy, _CHECKOUTS_PER_S, _MAX_LOAD_S, until=closing)
             updates = trial.load(self._update_catalogue, _UPDATES_PER_S, _MAX_LOAD_S, until=closing)
             trial.confirm(await _poll(lambda: len(trial.acknowledged) >= 10), "the shop takes orders")
@@ -213,6 +224,8 @@ class _PeakHourRun:
         await fetch(cluster.write_dsn, _VISITS)
         self._shop.components = ("valkey", *PROVIDERS, "app1", "worker1")
         await self._shop.start(*self._shop.components)
+        for name in self._shop.components:
+            _prioritize(self._shop.pid(name))
 
     async def _start_ramp_clients(self) -> None:
         trial = self._trial
@@ -337,7 +350,11 @@ class _PeakHourRun:
     async def _check_shedding(self, failure: _Failure) -> str:
         stored = {product - PRODUCTS - 1 for (product,) in await self._shop.query("SELECT id FROM products")}
         promoted_s = checks.find_promotion_s(self._samples[failure.successor])
-        return checks.check_shedding(self._updates, stored, self._checkouts, failure.resumed_s, promoted_s)
+        evidence = checks.check_shedding(self._updates, stored, self._checkouts, failure.resumed_s, promoted_s)
+        # The shop gives the same answer when its own pool is exhausted.
+        is_shed = any(error.startswith("53300") and "is shed" in error for error in self._background_errors)
+        require(is_shed, "the shop refused catalogue updates, but its proxy shed no statement")
+        return evidence
 
     async def _check_snapshot(self, failure: _Failure) -> str:
         snapshots = sorted(self._host.path(f"{DATA_DIR}.snapshots").glob("*[0-9]/data"))
