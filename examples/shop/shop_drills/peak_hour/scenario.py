@@ -121,13 +121,13 @@ class _Failure:
     """The proxies' connections to the primary before the hang."""
 
 
-async def _poll(condition: Callable[[], object]) -> bool:
+async def _poll(condition: Callable[[], object], timeout_s: float = _TIMEOUTS.recovery_timeout_s) -> bool:
     """Wait until ``condition``, which may block, is true. Return False on timeout."""
 
     async def is_met() -> bool:
         return bool(await asyncio.to_thread(condition))
 
-    return await wait_until(is_met, _TIMEOUTS.recovery_timeout_s, _POLL_INTERVAL_S)
+    return await wait_until(is_met, timeout_s, _POLL_INTERVAL_S)
 
 
 async def _run_command(cluster: HostCluster, *arguments: str) -> str:
@@ -309,7 +309,8 @@ class _PeakHourRun:
         return _Failure(hung_s, resumed_s, successor, control_file, proxies, sockets)
 
     async def _watch_firewall(self) -> None:
-        if await _poll(lambda: observers.is_filtered(self._host)):
+        """Probe until the trial ends. The firewall shows only once the server listens again, after its repair."""
+        if await _poll(lambda: observers.is_filtered(self._host), _MAX_LOAD_S):
             self._filtered_s = time.monotonic()
 
     async def _observe_recovery(self, failure: _Failure) -> None:
