@@ -17,8 +17,9 @@ from psycopg.conninfo import make_conninfo
 from holdfast.api.requests import send_request
 from holdfast.incident.activity.operations import read_activity
 from holdfast.system.tasks import cancel_and_wait
-from holdfast_lab.drill.hosts.cluster import APP_DATABASE, APP_USER, HostCluster, host_cluster
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER
 from tests.support.e2e.console import Console, open_checked_console
 from tests.support.e2e.fixtures import TIMEOUT_S, connect
 
