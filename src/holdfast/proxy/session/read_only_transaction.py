@@ -68,12 +68,15 @@ class ReadOnlyTransaction:
         self._has_read = False
         self._is_end_sent = False
         self._has_failed = False
-        self.input_count = 0
-        """Number of times that data has arrived from the client."""
-        self._current_count = 0  # `input_count` at a time whose commits the standby has replayed
+        self._input_count = 0
+        self._current_count = 0  # `_input_count` at a time whose commits the standby has replayed
         self._is_behind = False
         self._is_repeatable = False
         self._has_snapshot = False
+
+    def count_input(self) -> None:
+        """Record that data has arrived from the client, which must see the commits until now."""
+        self._input_count += 1
 
     def try_open(self, data: bytes) -> bool:
         """Follow the transaction that ``data`` begins, if it is read-only. The session must be idle."""
@@ -84,7 +87,7 @@ class ReadOnlyTransaction:
         self._has_failed = False
         self._has_read = False
         self._is_end_sent = False
-        self._current_count = self.input_count
+        self._current_count = self._input_count
         self._is_behind = False
         self._is_repeatable = False
         self._has_snapshot = False
@@ -149,7 +152,7 @@ class ReadOnlyTransaction:
             return None
         if request.sql is not None and (runs_no_user_code(sql) or facts.command in _CURSOR_COMMANDS):
             return None
-        if self._current_count == self.input_count:
+        if self._current_count == self._input_count:
             self._has_snapshot |= facts.command in (b"select", b"with", b"table", b"declare", b"copy")
             return None
         if not self._is_behind:
@@ -160,7 +163,7 @@ class ReadOnlyTransaction:
         return plan_move(self._session) or Stall(build_hidden_command(_BEHIND_SQL))
 
     async def _catch_up(self) -> None:
-        count = self.input_count
+        count = self._input_count
         if await self._source.wait_until_current():
             self._current_count = count
         else:

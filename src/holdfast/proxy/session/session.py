@@ -508,7 +508,7 @@ class Session(FastPath):
     def _try_route(self, data: bytes) -> bool:
         router = self.read_router
         assert router is not None
-        router.transaction.input_count += 1
+        router.transaction.count_input()
         if self._parked is not None and self._parked.has_unverified_state:  # a standby would lack that state
             router.record_write()
             return False
