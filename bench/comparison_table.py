@@ -16,8 +16,8 @@ SYSTEMS = {"holdfast": "Holdfast", "patroni": "Patroni, default timers", "patron
 FAULTS = {"switchover": "Switchover", "postgres-killed": "PostgreSQL killed", "power-loss": "Power loss"}
 """In the order of their injection. The host that loses power does not return."""
 WRITERS = 12
-_BEGIN = "<!-- results -->\n"
-_END = "\n<!-- /results -->\n"
+_BEGIN = "<!-- comparison -->\n"
+_END = "\n<!-- /comparison -->\n"
 
 
 class FaultSample(BaseModel):

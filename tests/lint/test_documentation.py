@@ -12,8 +12,8 @@ from tests.support.project_files import ROOT, relative
 MAX_COLUMNS = 100
 
 _LISTS = ("index", "glossary")
-_UNBREAKABLE = re.compile(r"(?s:```.*?```)|^(?:[|<#]|!\[).*|^[ >-]*\S*(?:`[^`\n]*`\S*)?$", re.MULTILINE)
-"""Code blocks, table rows, HTML, headings, pictures, and lines of one word or code span."""
+_UNBREAKABLE = re.compile(r"(?s:```.*?```)|^(?:[|<#]|!\[| {4}holdfast).*|^[ >-]*\S*(?:`[^`\n]*`\S*)?$", re.MULTILINE)
+"""Code blocks, usage lines, table rows, HTML, headings, pictures, and lines of one word or code span."""
 
 
 def test_site_builds_without_warnings(tmp_path: Path) -> None:
