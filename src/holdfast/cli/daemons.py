@@ -234,7 +234,7 @@ def helper(config: Path) -> None:
     It runs as root, and does only what its file permits. `holdfast init` writes that from the key `hooks`.
     """
     _configure_logs()
-    from holdfast.deploy.helper import HelperSettings, run_helper
+    from holdfast.deploy.privileged_service import HelperSettings, run_helper
 
     memory.finish_imports()
     with contextlib.suppress(TerminatedError):

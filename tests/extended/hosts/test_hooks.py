@@ -80,9 +80,9 @@ def check_privileges(host: Host) -> None:
 async def check_hang(cluster: HostCluster, host: Host) -> None:
     # The node cannot rejoin, so that its isolation lasts.
     host.run("nft 'table ip cut { chain cut { type filter hook output priority 0; tcp dport 5432 reject; }; }'")
-    host.run(f"kill -STOP {POSTMASTER} $(pgrep -P {POSTMASTER}); cp {DATA_DIR}/global/pg_control /root")
+    host.run(f"kill -STOP {POSTMASTER} $(pgrep -P {POSTMASTER}); cp {DATA_DIR}/global/pg_control .")
     await wait_for_event(cluster, "snapshot.done", ok=True)
-    host.run(f"cmp /root/pg_control $(ls -d {DATA_DIR}.snapshots/* | head -n 1)/data/global/pg_control")
+    host.run(f"cmp pg_control $(ls -d {DATA_DIR}.snapshots/* | head -n 1)/data/global/pg_control")
     await wait_for_success(host, "nft list table inet holdfast_main_n1 | grep 'dport 5432 reject'")
     await expect_output(cluster, "holdfast status", "nftables")
     host.run("nft delete table ip cut")
@@ -97,7 +97,7 @@ async def check_sandbox(cluster: HostCluster, host: Host) -> None:
     assert "a server is running" in host.attempt(f"runuser -u postgres -- {of_live_data}").stderr
     host.run(f"({START_SNAPSHOT}) > sandbox.log 2>&1 &")
     await wait_for_success(host, "grep -E 'Ctrl-C|Error' sandbox.log")
-    output = host.path("/root/sandbox.log").read_text()
+    output = host.run("cat sandbox.log")
     print(output)
     psql = re.findall(r"psql '.*'", output)[0].replace("dbname=postgres", "dbname=app") + " -qAt"
     assert host.run(f"{psql} -c 'TABLE t' -c 'SHOW archive_mode' -c 'SHOW listen_addresses'") == "1\noff\n\n"

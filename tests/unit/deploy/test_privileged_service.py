@@ -16,7 +16,7 @@ from holdfast.cli.restore import restore
 from holdfast.cli.snapshot import btrfs_snapshot
 from holdfast.core.config.settings import NodeSettings, parse_settings
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.deploy.helper import Helper, HelperSettings
+from holdfast.deploy.privileged_service import Helper, HelperSettings
 from holdfast.health.response.disk_rules import plan_growth
 from holdfast.health.response.volumes import check_hooks
 from holdfast.postgres.snapshots import select_expired
@@ -44,7 +44,7 @@ async def test_request_beyond_the_settings_is_refused(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(helper_client, "SOCKET_PATH", Path("socket"))
-    monkeypatch.setattr("holdfast.deploy.helper.replace_table", None)  # a fault must not reach the kernel
+    monkeypatch.setattr("holdfast.deploy.privileged_service.replace_table", None)  # a fault must not reach the kernel
     settings = HelperSettings(cluster="main", node="n1", firewall_port=5432, ceiling_bytes={"/proc": 1})
     async with await asyncio.start_unix_server(Helper(lambda: settings).serve, "socket"):
         with pytest.raises(HostEnvironmentError, match=message):
