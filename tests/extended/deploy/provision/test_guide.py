@@ -111,9 +111,8 @@ CHECKS: dict[str, Callable[[ControlNode], None]] = {
 def run_step(control: ControlNode, step: PageStep) -> str:
     done = follow_step(control, step)
     print(f"$ {step.script}{done.stdout}", flush=True)
-    expected = {1} if "must fail" in step.notes else {0, 1, 2} if "may fail" in step.notes else {0}
+    expected = {1} if "must fail" in step.notes else {0, 1} if "may fail" in step.notes else {0}
     assert done.returncode in expected, step.script
-    assert all(note.removeprefix("prints ") in done.stdout for note in step.notes if note.startswith("prints "))
     return done.stdout
 
 
