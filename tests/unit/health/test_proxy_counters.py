@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.health.activity.proxy_counters import CounterReading, measure_traffic
+from holdfast.api.agent_client import AgentClient
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.health.activity.proxy_counters import CounterReading, measure_traffic, read_counters
 from holdfast.incident.activity.rules import build_report
 from holdfast.incident.activity.store import ActivityStore, decode_slots
 from holdfast.incident.activity.types import TrafficCounts, TrafficPoint
@@ -48,3 +51,11 @@ def test_report_uses_the_most_complete_copy_and_tells_idle_from_unknown(tmp_path
     assert fine.traffic == (TrafficPoint(20, 0.2, percentiles_ms, False), TrafficPoint(0, 0, (None,) * 3, False), None)
     assert minute.traffic == (TrafficPoint(10, 0.1, percentiles_ms, True),)
     assert fine.series == (None,) * 3, "the proxies are no sample of a node"
+
+
+@pytest.mark.parametrize("is_responsive", [True, False])
+async def test_reading_needs_every_worker(is_responsive: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    status = {"cluster": "main", "latency": {"ports": {}}, "workers": [{"responsive": is_responsive}]}
+    monkeypatch.setattr(AgentClient, "fetch_proxy_status", AsyncMock(return_value=status))
+    topology = ClusterTopology("main", proxies=(ProxyRecord("a", "a:1", "a:2", "http://a:3"),))
+    assert ((await read_counters(Mock(), topology))["a"] is not None) == is_responsive

@@ -44,6 +44,8 @@ async def read_counters(http: ClientSession, topology: ClusterTopology) -> Count
         if status["cluster"] != topology.cluster:
             del readings[proxy.name]
             return
+        if not all(worker["responsive"] for worker in status.get("workers", ())):
+            return  # that worker's old counters would appear as a drop, and later as a peak
         histograms = [histogram for port in status["latency"]["ports"].values() for histogram in port.values()]
         buckets = sum_buckets(histogram["counts"] for histogram in histograms)
         failed = sum(histogram["failed_service"] for histogram in histograms)

@@ -13,7 +13,7 @@ import asyncio
 import copy
 import json
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
@@ -25,7 +25,9 @@ from holdfast.cluster.ops.failover_check import estimate_rto, forecast_failover
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.config.settings import ClientSettings, NodeSettings
 from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S, SCHEDULED_CHECKS_TIMEOUT_S, STATUS_WAIT_S
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.event import Event
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.operations import collect_findings, run_scheduled_checks
 from holdfast.health.collector_process import Result, encode_client_settings
@@ -35,7 +37,7 @@ from holdfast.health.tuning.statements.types import StatementOrder
 from holdfast.health.web.etcd_members import read_etcd_members
 from holdfast.health.web.sessions import LatestSessions
 from holdfast.incident.activity.operations import read_activity, read_activity_before
-from holdfast.incident.failover_history import find_last_failover
+from holdfast.incident.failover_history import FailoverHistory, find_last_failover
 from holdfast.incident.operations import read_incident_log
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.system.resolver import ResolvingLoop
@@ -97,15 +99,32 @@ async def _read_incidents(cluster: ClusterClient) -> object:
         }
         for incident in reversed(log.incidents[-MAX_ROWS:])
     ]
-    changes = [
-        {
-            "at_ms": history.began_at_ms + (history.opened_ms or 0),
-            "kind": "switchover" if history.switchover else "failover",
-            "primary": history.new_primary,
-        }
-        for history in (incident.history for incident in log.incidents)
-    ]
-    return {"newest": newest, "changes": changes, "count": len(log.incidents), "rto": rto and asdict(rto)}
+    return {
+        "newest": newest,
+        "changes": [_describe_change(incident.history) for incident in log.incidents],
+        "complete_since_ms": _find_start_ms(log.events) if log.from_dcs else None,
+        "count": len(log.incidents),
+        "rto": rto and asdict(rto),
+    }
+
+
+def _describe_change(history: FailoverHistory) -> dict[str, object]:
+    kind = "switchover" if history.switchover else "failover"
+    primary = history.new_primary
+    if primary is None:
+        kind = f"unfinished {kind}"
+    elif primary == history.old_primary:
+        kind = f"re-election of {primary}"
+        primary = None
+    return {"at_ms": history.began_at_ms + (history.opened_ms or 0), "kind": kind, "primary": primary}
+
+
+def _find_start_ms(events: Sequence[Event]) -> float | None:
+    """Return the Unix time before which the event log may have been trimmed or lost, or None if it is empty."""
+    if any(event.kind == "cluster.created" for event in events):
+        return 0
+    # The proxies' events are trimmed separately.
+    return min((event.time_ms for event in events if not event.source.startswith(PROXY_SOURCE_PREFIX)), default=None)
 
 
 async def _render_report(cluster: ClusterClient, number: int) -> object:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from http import HTTPStatus
 
 import aiohttp
@@ -19,13 +20,18 @@ async def read_etcd_members(cluster: ClusterClient) -> list[dict[str, object]]:
     # A voter without etcd may still list a member that has been removed.
     current = [report for report in reports if report.dcs_connected] or reports
     members = {m.name: m for report in current if report.rehearsals for m in report.rehearsals.dcs_members}
+    url_counts = Counter(url for member in members.values() for url in member.client_urls)
     settings = cluster.settings.dcs
     connector = aiohttp.TCPConnector(ssl=build_tls_context(settings) or True)
     async with aiohttp.ClientSession(connector=connector) as http:
 
         async def describe(member: EtcdMember) -> dict[str, object]:
-            urls = [url for url in member.client_urls if url in settings.endpoints] or member.client_urls
-            state = await _check_health(http, urls[0]) if urls else "not started"
+            # A URL that several members advertise, such as that of localhost, may lead to another member.
+            own = [url for url in member.client_urls if url_counts[url] == 1]
+            if urls := [url for url in own if url in settings.endpoints] or own:
+                state = await _check_health(http, urls[0])
+            else:
+                state = "not observed" if member.client_urls else "not started"
             return {"name": member.name, "state": state, "is_learner": member.is_learner}
 
         return await asyncio.gather(*(describe(members[name]) for name in sorted(members)))

@@ -129,7 +129,7 @@ class ConsoleService:
         return await self._relay("/".join(["activity", *period]), b"report")
 
     async def _relay(self, key: str, field: bytes) -> web.Response:
-        if len(self._collector.pending) < MAX_PENDING:
+        if key in self._collector.pending or len(self._collector.pending) < MAX_PENDING:
             result = self._collector.request(key, self._get_topology())
             await asyncio.wait([result], timeout=CONSOLE_SECTION_TIMEOUT_S)
             if result.done():

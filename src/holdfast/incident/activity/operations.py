@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 BEFORE_INCIDENT_S: Final = 600
+_REPORT_THREAD: Final = ThreadPoolExecutor(1, "activity-report")
+"""One thread, so that the console's viewers neither multiply the decoded intervals nor delay its status."""
 
 
 async def read_activity(cluster: ClusterClient, since_s: int, until_s: int, node: str | None = None) -> ActivityReport:
@@ -48,7 +51,7 @@ async def read_activity(cluster: ClusterClient, since_s: int, until_s: int, node
         if problem:
             problems[name] = problem.decode(errors="replace")
     intervals = (interval for interval in decode_slots(slots) if node in (None, interval.node))
-    report = await asyncio.to_thread(build_report, intervals, nodes, steps, now_s)
+    report = await asyncio.wrap_future(_REPORT_THREAD.submit(build_report, intervals, nodes, steps, now_s))
     return replace(report, problems={name: problems[name] for name in nodes if name in problems})
 
 

@@ -137,9 +137,10 @@ def choose_steps(since_s: int, until_s: int, now_s: int) -> range:
 def select_fullest(intervals: Iterable[ActivityInterval]) -> dict[tuple[str, int], ActivityInterval]:
     """Return, by node and start, the version of each interval that has the most samples."""
 
-    def rank(interval: ActivityInterval) -> tuple[int, int, int]:
+    def rank(interval: ActivityInterval) -> tuple[int, ...]:
         missed_readings = 0 if interval.traffic is None else interval.traffic.missed_readings
-        return interval.observed_s, -missed_readings, len(interval.queries)
+        details = len(interval.clients_s) + len(interval.lag_bytes)  # a copy made by version 0.2.0 has none
+        return interval.observed_s, -missed_readings, details, len(interval.queries)
 
     return {(interval.node, interval.start_s): interval for interval in sorted(intervals, key=rank)}
 

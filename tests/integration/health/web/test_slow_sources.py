@@ -11,10 +11,11 @@ from aiohttp import web
 from playwright.async_api import Page, async_playwright, expect
 
 from holdfast.cluster.ops.status import NodeStatus, read_status
+from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.health.checks.types import HealthReport
 from holdfast.health.web.site import build_site
-from holdfast.incident.activity.types import ActivityReport, SampleGap
+from holdfast.incident.activity.types import ActivityReport, SampleGap, TrafficPoint
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 from holdfast_lab.memory_dcs import MemoryDcs
@@ -119,6 +120,7 @@ async def test_only_observed_holders_and_loads_are_shown(page: Page, responses: 
     responses["/console/activity"] = {"report": asdict(report)}
     await Console(page).sign_in("secret")
     cases = {"no holder": (False, False), "not observed": (False, None), "on a, b": (True, True)}
+    cases["on a"] = (True, False)  # its proxy is not serving
     for number, (text, holders) in enumerate(cases.items()):
         publish("traffic", list(map(describe_proxy, "ab", holders)), len(cases) - number)
         await expect(page.locator("#virtual-address .badge:not(.good)")).to_have_text(text)
@@ -128,6 +130,34 @@ async def test_only_observed_holders_and_loads_are_shown(page: Page, responses: 
     assert unknown.endswith("Lock; no samples at 00:00:10")
     assert partial.startswith("CPU 2;")
     assert partial.endswith("incomplete at 00:00:20")
+
+
+async def test_missing_marks_samples_and_progress_are_named(page: Page, responses: Responses) -> None:
+    point = TrafficPoint(5, 0, (1, 29_000, 1000 * LATENCY_BOUNDS_S[-1]), is_partial=False)
+    report = ActivityReport(900, 1000, 10, (), (), (), (), (), traffic=(point, *[None] * 9))
+    report = replace(report, lag_bytes=({"n2": 0, "n3": 0}, {"n2": 0}))
+    incidents = {"newest": [], "count": 0, "changes": [], "complete_since_ms": 910_000}
+    ramp = {"percent": 10, "limit": 2, "since_ms": 890_000, "min_duration_s": 900, "held": True}
+    sections: dict[str, dict[str, object]] = {
+        "incidents": {"data": incidents, "interval_s": 1, "age_s": 40, "collected_s": 0},
+        "traffic": {"data": [{"name": "a", "admission": {"ramp": ramp}}], "interval_s": 1, "age_s": 2},
+    }
+    members = dict.fromkeys(("n1", "n2", "n3", "w1"), "other")
+    responses["/console/state"] = {"cluster": "main", "members": members, "witnesses": ["w1"], "sections": sections}
+    responses["/console/activity"] = {"report": asdict(report)}
+    console = Console(page)
+    await console.sign_in("secret")
+    await expect(page.locator("#history")).to_contain_text("00:15:10 UTC and after 1970-01-01 00:16:00 UTC are not")
+    await expect(page.locator("#throughput .legend")).to_contain_text("no samples")
+    assert "p95 29 s; p99 ≥ 30 s" in (await console.read_chart("latency"))[0]
+    assert ["incomplete" in legend for legend in await console.read_chart("lag")] == [False, True]
+    await expect(page.locator("#ramp")).to_contain_text("14 min of at least 15 min")
+    await expect(page.locator("#ramp progress")).to_have_attribute("value", "0.1")
+
+    sections["traffic"] |= {"data": [{"name": "a", "problem": "timed out"}], "age_s": 1, "collected_s": 1}
+    await expect(page.get_by_text("The progress at a is unknown")).to_be_visible()
+    sections["traffic"] |= {"data": [{"name": "a", "admission": {}}], "age_s": 0, "collected_s": 2}
+    await expect(page.locator("#ramp")).to_be_hidden()
 
 
 async def test_poll_waits_longer_only_while_every_agent_is_slow(page: Page) -> None:

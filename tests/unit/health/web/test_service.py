@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
+import time
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -14,9 +17,11 @@ from holdfast.core.config.timeouts import CONSOLE_RETENTION_S
 from holdfast.core.model.cluster_config import ClusterConfig, ConfigChange
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.collector_process import Collector, Result
-from holdfast.health.web import service
+from holdfast.health.web import etcd_members, service
 from holdfast.health.web.collector import SECTIONS
 from holdfast.incident import operations
+from holdfast.incident.activity import operations as activity
+from holdfast.incident.activity.rules import build_report
 from holdfast.incident.report import render_incident_html
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
@@ -62,3 +67,46 @@ async def test_report_omits_parameter_values_and_hba_rules(monkeypatch: pytest.M
     for value in ("77MB", "payroll"):
         assert value in for_operator
         assert value not in for_viewer
+
+
+async def test_marks_claim_only_what_the_event_log_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operations, "read_lost_reports", AsyncMock(return_value=([], [])))
+    cluster = Mock(read_policy=AsyncMock(return_value=DEFAULT_POLICY))
+    cluster.dcs().get = AsyncMock(return_value=None)
+
+    async def read(*events: object, from_dcs: bool = True) -> tuple[str, float | None]:
+        monkeypatch.setattr(operations, "read_events", AsyncMock(return_value=(events, from_dcs)))
+        section: Any = await SECTIONS["incidents"](cluster)
+        return section["changes"][-1]["kind"], section["complete_since_ms"]
+
+    events = failover(0, "n1", "n2", 2)
+    assert await read(CREATED, SERVING, *events, from_dcs=False) == ("failover", None)
+    assert await read(CREATED, SERVING, *failover(0, "n1", "n1", 2)) == ("re-election of n1", 0)
+    unfinished = [event for event in events if event.kind != "epoch.serving"]
+    assert await read(SERVING, *unfinished) == ("unfinished failover", SERVING.time_ms)
+
+
+async def test_local_etcd_member_does_not_answer_for_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    states = {"localhost": "healthy", "a": "healthy", "b": "no response"}
+    urls = {"a": ["localhost", "a"], "b": ["localhost", "b"], "c": ["localhost"]}
+    report = Mock()
+    report.rehearsals.dcs_members = [SimpleNamespace(name=n, client_urls=urls[n], is_learner=False) for n in urls]
+    cluster = Mock(fetch_voter_reports=AsyncMock(return_value={"n1": report}))
+    cluster.settings.dcs.endpoints = ["localhost"]
+    monkeypatch.setattr(etcd_members, "build_tls_context", lambda settings: None)
+    monkeypatch.setattr(etcd_members, "_check_health", AsyncMock(side_effect=lambda http, url: states[url]))
+    members = await etcd_members.read_etcd_members(cluster)
+    assert [member["state"] for member in members] == ["healthy", "no response", "not observed"]
+
+
+async def test_reports_are_built_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    overlap = threading.Barrier(2, timeout=0.2)
+
+    def build(*arguments: Any) -> object:
+        with pytest.raises(threading.BrokenBarrierError):
+            overlap.wait()
+        return build_report(*arguments)
+
+    monkeypatch.setattr(activity, "build_report", build)
+    now_s = int(time.time())
+    await asyncio.gather(*(SECTIONS["activity"](Mock(nodes=()), now_s - length_s, now_s) for length_s in (60, 900)))

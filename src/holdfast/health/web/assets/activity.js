@@ -4,9 +4,12 @@ import { Chart, sum } from "./charts.js";
 import { age, badge, byId, bytes, clock, count, duration, el, number, patch, prose, rate, sql, timestamp } from "./dom.js";
 
 const REFRESH_MS = 5000;
+const REFRESH_MAX_MS = 60_000;
 /** The types of wait event from the bottom of a bar to its top, with their colours. */
 const TONES = { CPU: "s0", IO: "s3", LWLock: "lwlock", IPC: "s1", Other: "idle", Lock: "bad" };
 const PALETTE = ["s0", "s1", "s2", "s3", "lwlock"];
+/** The last bound of the proxies' histogram. A higher percentile is reported as this value. */
+const LATENCY_MAX_MS = 30_000;
 const LISTED_CHANGES_MAX = 4;
 const STOPS = {
   cancel: ["Cancel statement", "The statement fails with an error. The session stays connected."],
@@ -52,7 +55,7 @@ function renderMissing({ problems, gaps }) {
 /** Return the load's series and rows for a `Chart`: by type of wait event, or else by the names in `slice`. */
 function chartLoad({ since_s, step_s, series: loads, gaps, lacks_node = [] }, slice) {
   const series = slice
-    ? [...slice.shares.map((share, i) => ({ name: nameOf(share), tone: PALETTE[i] })), { name: "(other)", tone: "idle" }]
+    ? [...slice.shares.map((share, i) => ({ name: nameOf(share), tone: PALETTE[i] })), { name: "(other or unknown)", tone: "idle" }]
     : Object.entries(TONES).map(([name, tone]) => ({ name, tone }));
   const rows = loads.map((load, i) => {
     const startS = since_s + i * step_s;
@@ -66,17 +69,31 @@ function chartLoad({ since_s, step_s, series: loads, gaps, lacks_node = [] }, sl
 }
 
 /** Return the series and rows of each chart, by the ID of its card. An agent of version 0.2.0 sends only the load. */
-function chartReport(report, slice) {
+function chartReport(report, slice, nodes) {
   const { traffic = [], lag_bytes: lags = [] } = report;
   const name = (names, tones = PALETTE) => names.map((name, i) => ({ name, tone: tones[i % tones.length] }));
   const select = (getValues) => traffic.map((point) => point && { values: getValues(point), isPartial: point.is_partial });
   const standbys = [...new Set(lags.flatMap(Object.keys))].sort();
+  // Only the primary has no lag. A disconnected standby, which has no sample, is usually the furthest behind.
+  const chartLag = (lag) => ({ values: standbys.map((node) => lag[node] ?? null), isPartial: nodes.filter((node) => !(node in lag)).length > 1 });
   return {
     throughput: { series: name(["all", "failed"], ["s0", "bad"]), rows: select((point) => [point.total_per_s, point.failed_per_s]) },
     latency: { series: name(["p50", "p95", "p99"]), rows: select((point) => point.percentiles_ms) },
-    lag: { series: name(standbys), rows: lags.map((lag) => (Object.keys(lag).length ? { values: standbys.map((node) => lag[node] ?? null) } : null)) },
+    lag: { series: name(standbys), rows: lags.map((lag) => (Object.keys(lag).length ? chartLag(lag) : null)) },
     activity: chartLoad(report, slice),
   };
+}
+
+/** Return a warning if the event log does not cover the period, because a chart without a mark suggests that nothing happened. */
+function describeUnmarked({ since_s, until_s }, client) {
+  const { data, since } = client.sections.incidents ?? {};
+  if (!data?.changes) return "Failovers are not marked yet";
+  if (data.complete_since_ms === null) return "Failovers may be unmarked, because the event log is unavailable";
+  const limits = [
+    since_s * 1000 < data.complete_since_ms && `before ${timestamp(data.complete_since_ms)}`,
+    !client.isFresh("incidents") && since < until_s * 1000 && `after ${timestamp(since)}`,
+  ].filter(Boolean);
+  return limits.length > 0 && `Failovers ${limits.join(" and ")} are not marked`;
 }
 
 function renderPeriod(report, dimension) {
@@ -155,7 +172,7 @@ export class Activity {
     const onZoom = (period) => this.#select(period);
     this.#charts = {
       throughput: new Chart("throughput", { onZoom, format: rate, minTop: 4 }),
-      latency: new Chart("latency", { onZoom, format: duration, isLogarithmic: true }),
+      latency: new Chart("latency", { onZoom, format: (ms) => `${ms >= LATENCY_MAX_MS ? "≥ " : ""}${duration(ms)}`, isLogarithmic: true }),
       lag: new Chart("lag", { onZoom, format: bytes, minTop: 4096, isBinary: true }),
       activity: new Chart("activity", { onZoom, isStacked: true }),
     };
@@ -172,6 +189,7 @@ export class Activity {
   update() {
     if (this.client.isConnected && this.client.origin !== this.#origin) this.#load();
     if (this.client.sections.incidents?.data !== this.#incidents) this.#render();
+    patch(byId("history-unmarked"), this.#report && describeUnmarked(this.#report, this.client));
   }
 
   #select(zoom) {
@@ -189,19 +207,21 @@ export class Activity {
     const request = ++this.#requests;
     this.#origin = this.client.origin;
     const length = Number(byId("activity-period").value);
-    const now = Math.ceil(Date.now() / 1000);
+    const sentAt = Date.now();
+    const now = 10 * Math.ceil(sentAt / 10_000); // viewers that wait for the same period share one report
     const end = byId("activity-at").value ? byId("activity-at").valueAsNumber / 1000 + length / 2 : now;
     const [since, until] = (this.#zoom ?? [end - length, end]).map(Math.round);
     const { report, message } = await this.client.request(`/console/activity?since_s=${since}&until_s=${until}`, { timeoutMs: 65_000 });
     if (request !== this.#requests || !byId("activity")) return;
     const isFinal = report && until < now - 60 && !Object.keys(report.problems).length;
-    // A long period takes longer to sum, and changes less.
-    if (!isFinal) this.#timer = setTimeout(() => this.#load(), report && until - since > 900 ? 12 * REFRESH_MS : REFRESH_MS);
+    // A long period takes longer to sum, and changes less. A slow agent is asked less often.
+    const delayMs = report && until - since > 900 ? REFRESH_MAX_MS : Math.max(REFRESH_MS, 2 * (Date.now() - sentAt));
+    if (!isFinal) this.#timer = setTimeout(() => this.#load(), Math.min(delayMs, REFRESH_MAX_MS));
     const isStale = !report && this.#loadedAt !== null;
     patch(byId("history-error"), !report && [`Could not refresh${isStale ? ` since ${timestamp(this.#loadedAt)}` : ""}: `, message]);
     Object.keys(this.#charts).forEach((id) => byId(id).classList.toggle("stale", isStale));
     if (isStale) return;
-    this.#loadedAt = report ? now * 1000 : null;
+    this.#loadedAt = report ? sentAt : null;
     this.#report = report;
     patch(byId("activity-span"), report && span(report.since_s, report.until_s));
     this.#render();
@@ -216,10 +236,10 @@ export class Activity {
     const describe = ({ at_ms, kind, primary }) => el("li", el("span.chip.change"), el("b", kind, primary && ` to ${primary}`), ` at ${timestamp(at_ms)}`);
     patch(byId("history-changes"), changes.slice(-LISTED_CHANGES_MAX).map(describe),
       changes.length > LISTED_CHANGES_MAX && el("li", `and ${changes.length - LISTED_CHANGES_MAX} earlier`),
-      !this.#incidents?.changes && el("li", "Failovers are not marked yet"),
       el("li", el("span.chip.gap"), "no samples"), el("li", "Drag across a chart to zoom in"));
     patch(byId("activity-report"), report && renderPeriod(report, dimension));
-    const views = report && chartReport(report, report.slices?.[dimension]);
+    const nodes = Object.keys(this.client.members).filter((name) => !this.client.witnesses.includes(name));
+    const views = report && chartReport(report, report.slices?.[dimension], nodes);
     for (const [id, chart] of Object.entries(this.#charts)) chart.show({ since_s, until_s, step_s, changes, series: [], rows: [], ...views?.[id] });
   }
 }

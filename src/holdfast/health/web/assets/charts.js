@@ -2,6 +2,8 @@
 
 import { byId, clock, el, number, patch, timestamp } from "./dom.js";
 
+/** The time at the end of a period whose samples may not have been stored yet. */
+const STORAGE_DELAY_S = 30;
 const DASHES = [[], [6, 3], [2, 3]];
 const TIME_STEPS_S = [10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400, 259_200];
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
@@ -33,10 +35,11 @@ export class Chart {
     this.#renderLegend();
   }
 
-  /** Show the values under the pointer, or else the last ones, with their time. */
+  /** Show the values under the pointer, or else the last ones, with their time. Those before a gap are not current. */
   #renderLegend() {
     const { since_s, step_s, series, rows } = this.#view;
-    const index = this.#plot?.cursor.idx ?? rows.findLastIndex(Boolean);
+    const last = Math.max(rows.findLastIndex(Boolean), rows.length - 1 - Math.ceil(STORAGE_DELAY_S / (step_s ?? 1)));
+    const index = this.#plot?.cursor.idx ?? last;
     const row = rows[index];
     const item = ({ name, tone }, i) =>
       el("li", el(this.#options.isStacked ? `span.chip.${tone}` : `span.swatch.${tone}.dash${i % 3}`), el("bdi", name), row && el("b", ` ${this.#options.format(row.values[i])}`));

@@ -40,9 +40,12 @@ function renderCard(client, id) {
   patch(byId(id), el("div.title", el("h2", title), note), el("div", error && el("p.warn", "Could not refresh: ", error)), el("div", body));
 }
 
+let rampingProxies = [];
+
 function render(client, actions) {
   Object.keys(CARDS).forEach((id) => renderCard(client, id));
-  byId("ramp").hidden = !client.sections.traffic?.data?.some(views.isRamping);
+  rampingProxies = views.listRamping(client.sections.traffic?.data ?? [], rampingProxies);
+  byId("ramp").hidden = rampingProxies.length === 0;
   const health = views.assess(client);
   byId("hero").className = health[0];
   patch(byId("headline"), views.renderHeadline(health));

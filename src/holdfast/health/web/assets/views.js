@@ -115,25 +115,31 @@ function renderProxy(record, s, client) {
 
 /** Render a virtual address. Only the answer of a proxy shows that its host holds the address, or does not. */
 function renderVirtualAddress(address, s, client) {
+  const findAnswer = (name) => client.sections.traffic?.data?.find((proxy) => proxy.name === name);
   const proxies = s.proxies.filter((record) => record.virtual_write_address === address).map(({ name }) => ({
     host: s.components.find((c) => c.kind === "proxy" && c.name === name)?.host || name,
-    state: client.sections.traffic?.data?.find((proxy) => proxy.name === name)?.virtual_address,
+    state: findAnswer(name)?.virtual_address,
+    isServing: findAnswer(name)?.serving,
   }));
   const holders = proxies.filter(({ state }) => state?.is_holder).map(({ host }) => host);
   const faults = s.components.filter((c) => c.kind === "virtual address service" && c.problem && proxies.some(({ host }) => host === c.host));
-  const state = holders.length ? [holders.length > 1 ? "bad" : faults.length ? "warn" : "good", `on ${holders.join(", ")}`]
+  const isImpaired = faults.length > 0 || proxies.some(({ state, isServing }) => state?.problem || (state?.is_holder && !isServing));
+  const isFresh = client.isFresh("traffic") && client.isFresh("status"); // the faults are part of the status
+  const state = holders.length ? [holders.length > 1 ? "bad" : isImpaired ? "warn" : "good", `on ${holders.join(", ")}`]
     : proxies.every(({ state }) => state) ? ["bad", "no holder"] : ["idle", "not observed"];
-  return el("li.box", el("div", el("b", address), stateBadge(state, client.isFresh("traffic") || !client.sections.traffic?.data)), faults.map((c) => soft(`${c.host}: ${c.problem}`)));
+  return el("li.box", el("div", el("b", address), stateBadge(state, isFresh || !client.sections.traffic?.data)), faults.map((c) => soft(`${c.host}: ${c.problem}`)));
 }
 
 function renderEtcd(client) {
   const { data, error } = client.sections.etcd ?? {};
   if (!data?.length) return el("li.box.empty", error ?? "not observed");
   return data.map(({ name, state, is_learner }) => el("li.box", el("div", el("b", name),
-    stateBadge([state === "healthy" ? "good" : is_learner ? "idle" : "bad", state], client.isFresh("etcd"))), is_learner && soft("learner")));
+    stateBadge([state === "healthy" ? "good" : is_learner || state === "not observed" ? "idle" : "bad", state], client.isFresh("etcd"))), is_learner && soft("learner")));
 }
 
-export const isRamping = ({ admission }) => Boolean(admission?.shed || admission?.ramp);
+/** Return the names of the proxies that restrict traffic. One that did so `before` stays until it reports the end. */
+export const listRamping = (proxies, before) =>
+  proxies.filter(({ name, admission }) => (admission ? admission.shed || admission.ramp : before.includes(name))).map(({ name }) => name);
 
 /** Render the progress of shedding and of the ramp. Each proxy has its own, and the least advanced one is shown. */
 export function renderRamp(proxies) {
@@ -141,18 +147,20 @@ export function renderRamp(proxies) {
   const sheds = list("shed").sort((a, b) => a.since_ms - b.since_ms);
   const ramps = list("ramp").sort((a, b) => a.percent - b.percent || a.since_ms - b.since_ms);
   const render = (title, states, detail) => {
-    const { since_ms, min_duration_s, percent } = states[0];
-    const elapsed = duration(1000 * Math.ceil(since_ms / 1000));
+    const { since_ms, min_duration_s, percent = 100 } = states[0];
+    const elapsed = duration(since_ms - (since_ms % (since_ms < 60_000 ? 1000 : 60_000)));
     return el("div.objective", el("div", el("b", title), el("span.n", min_duration_s ? `${elapsed} of at least ${duration(1000 * min_duration_s)}` : `for ${elapsed}`)),
-      el("progress.warn", { value: min_duration_s ? since_ms / (1000 * min_duration_s) : percent / 100, "aria-label": title }),
+      el("progress.warn", { value: Math.min(min_duration_s ? since_ms / (1000 * min_duration_s) : 1, percent / 100), "aria-label": title }),
       soft(detail, proxies.length > 1 && ` · at ${states.length} of ${proxies.length} proxies`));
   };
   const [shed] = sheds;
   const [ramp] = ramps;
+  const unknown = proxies.filter(({ admission }) => !admission).map(({ name }) => name);
   return [
     el("div.stages",
       shed && render(`Shedding class ${shed.classes.join(", ")}`, sheds, `${count(sheds.reduce((total, { rejected }) => total + rejected, 0), "request")} rejected`),
       ramp && render(`Ramp ${ramp.held ? "held " : ""}at ${ramp.percent} %`, ramps, `Limit of ${count(ramp.limit, "concurrent statement")}`)),
+    unknown.length > 0 && el("p.warn", `The progress at ${unknown.join(", ")} is unknown.`),
     el("p", prose("To admit all traffic now, run `holdfast traffic ramp end`.")),
   ];
 }
