@@ -26,7 +26,7 @@ class CompileHook(BuildHookInterface):  # type: ignore[misc]
         if version == "editable":
             return
         docs = Path(self.root, "docs")
-        for page in docs.rglob("*.md"):  # for `holdfast manual`
+        for page in (*docs.rglob("*.md"), *docs.rglob("expansions.json")):  # for `holdfast manual`
             build_data["force_include"][str(page)] = f"holdfast/manual/{page.relative_to(docs)}"
         try:
             root = self._provide_extensions()

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from holdfast import __version__
+from holdfast.cli.manual import EXPANSIONS_FILE
 from holdfast_lab.drill.catalogue import CATALOGUE
 from holdfast_lab.drill.region.scenarios import REGION_DRILLS
 from holdfast_lab.drill.results.measurement import Measurement
@@ -19,7 +20,7 @@ from holdfast_lab.drill.standalone import StandaloneDrill
 from shop_drills.catalogue import load_drills
 from shop_drills.trial import ShopDrill
 from tools import frameworks
-from tools.guide import store_results
+from tools.guide import GUIDE, render_expansions, store_results
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "internals" / "drills.md"
@@ -106,7 +107,12 @@ def render_pages() -> dict[Path, str]:
     targets = replace_block(TARGETS_PAGE.read_text(), "missed targets", format_missed_targets())
     applications = replace_block(frameworks.PAGE.read_text(), "result", frameworks.format_result())
     applications = replace_block(applications, "pools", frameworks.format_pools())
-    return {PAGE: expected, TARGETS_PAGE: targets, frameworks.PAGE: applications}
+    return {
+        PAGE: expected,
+        TARGETS_PAGE: targets,
+        frameworks.PAGE: applications,
+        GUIDE / EXPANSIONS_FILE: render_expansions(),
+    }
 
 
 def main() -> int:

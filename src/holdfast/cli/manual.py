@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
 import click
 
 from holdfast.cli.output import json_option, print_json
-from holdfast.system.file_status import is_directory
+from holdfast.system.file_status import is_directory, is_regular_file
 
+EXPANSIONS_FILE = "expansions.json"
+"""A generated file that maps the directives in the pages of its directory to the code and results that they name."""
 _PACKAGE_DIR = Path(__file__).resolve().parents[1]
 _HEADING_OR_CODE = re.compile(r"^```.*?^```|^(#+) ([^\n]+)", re.MULTILINE | re.DOTALL)
 
@@ -44,8 +47,14 @@ def read_page(reference: str) -> str:
         raise click.UsageError(f'the manual has no page "{name}": `holdfast manual` lists the pages.')
     if len(matches) > 1:
         raise click.UsageError(f'several pages are named "{name}": use {" or ".join(matches)}.')
-    text = pages[matches[0]].read_text(encoding="utf-8")
+    text = _read_expanded(pages[matches[0]])
     return (_select_section(text, anchor) if anchor else text).rstrip()
+
+
+def _read_expanded(page: Path) -> str:
+    file = page.with_name(EXPANSIONS_FILE)
+    expansions: dict[str, str] = json.loads(file.read_bytes()) if is_regular_file(file) else {}
+    return "\n".join(expansions.get(line, line) for line in page.read_text(encoding="utf-8").split("\n"))
 
 
 def _select_section(text: str, anchor: str) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.cli.manual import read_page
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.cli.drill_options import import_shop_catalogue
 from holdfast_lab.drill.results.measurement import Kind, Measurement
@@ -137,3 +138,11 @@ def test_guide_includes_definitions_and_lines_and_rejects_missing_ones() -> None
     for reference in ("shop_drills/results.py::absent", "deploy/nginx.conf::absent..}"):
         with pytest.raises(ValueError, match="could not include"):
             guide.expand(f"<!-- include: {reference} -->")
+
+
+def test_manual_prints_code_and_results_in_place_of_directives() -> None:
+    section = read_page("failure-modes/caches#hot-key")
+    assert "def invalidate_product" in section
+    assert "| Measurement |" in section
+    for page in guide.GUIDE.glob("*.md"):
+        assert "<!--" not in read_page(f"failure-modes/{page.name}")
