@@ -10,9 +10,10 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 
-from holdfast.cluster.cdc.operations import read_slots
-from holdfast.cluster.cdc.types import SlotsReport
+from holdfast.cluster.cdc.operations import clear_gap, read_slots
+from holdfast.cluster.cdc.types import SlotMarker, SlotsReport
 from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.sandbox.cluster import LocalCluster
@@ -193,4 +194,44 @@ async def test_recreated_slot_replaces_copies_and_dropped_slots_release_everythi
     for node in cluster.nodes:  # this includes the feedback that the former primary had received
         held = "SELECT slot_name FROM pg_replication_slots WHERE coalesce(xmin, catalog_xmin) IS NOT NULL"
         await wait_for_rows(cluster, held, node, [])
+    assert (await read_slots(cluster)).gaps == ()
+
+
+@pytest.mark.extended
+async def test_failover_reports_new_slot_and_direct_consumer_but_not_relayed_one(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    await fetch(cluster, "CREATE ROLE capturer LOGIN REPLICATION PASSWORD 'pw'")
+    direct_dsn = make_conninfo(cluster.superuser_dsn(leader, "app"), replication="database")
+    proxy_dsn = make_conninfo(cluster.write_dsn, user="capturer", password="pw", replication="database")
+    for name in ("direct", "relayed"):
+        await fetch(cluster, CREATE.replace("orders_cdc", name))
+    advance = f"SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn()) FROM ({NAMES}) slots"
+    await wait_for_slots(cluster, is_ready, step=advance)
+    await wait_until_healthy(cluster)
+    markers = list(cluster.layout.root.rglob("pg_replslot/direct/holdfast.json"))
+    assert len(markers) == 3
+
+    async def is_known_everywhere() -> bool:
+        return all(SlotMarker.from_json(path.read_bytes()).is_unprotected for path in markers)
+
+    async with contextlib.AsyncExitStack() as stack:
+        for name, dsn in (("relayed", proxy_dsn), ("direct", direct_dsn)):
+            consumer = await connect(dsn)
+            stack.push_async_callback(consumer.close)
+            consumer.pgconn.send_query(f"START_REPLICATION SLOT {name} LOGICAL 0/0".encode())
+            await wait_for_rows(
+                cluster, f"SELECT active FROM pg_replication_slots WHERE slot_name = '{name}'", leader, [True]
+            )
+        await wait_for_report(cluster, leader, lambda r: [f.code for f in r.findings].count("consumer_direct") == 1)
+        await wait_for(is_known_everywhere)
+        creator = await connect(proxy_dsn)
+        stack.push_async_callback(creator.close)
+        await creator.execute("CREATE_REPLICATION_SLOT young LOGICAL test_decoding")
+        await cluster.kill_postgres(leader)
+    await wait_for_new_leader(cluster, leader)
+    await wait_for_slots(cluster, lambda report: report.gaps)
+    assert {gap.name for gap in (await read_slots(cluster)).gaps} == {"direct", "young"}
+    assert await fetch(cluster, NAMES) == ["direct", "relayed"]
+    for name in ("direct", "young"):
+        await clear_gap(cluster, name)
     assert (await read_slots(cluster)).gaps == ()

@@ -405,7 +405,7 @@ def build_service_routes(
         build_backend_waits_route(instance),
         *build_catalog_routes(None if instance is None else CatalogSampler.for_instance(instance)),
         lost_proxies.build_route(proxy_sessions),
-        build_quorum_lsn_route(instance),
+        build_quorum_lsn_route(instance, None if slots is None else slots.record),
         build_wal_sample_route(name, instance),
         build_segment_route(None if archiver is None else archiver.find_local_wal),
         doctor.build_route(settings),

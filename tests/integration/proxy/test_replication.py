@@ -16,6 +16,7 @@ import pytest
 
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.core.model.cluster_state import NO_QUORUM, NodeRecord, NodeState, Quorum
+from holdfast.core.model.errors import HoldfastError
 from holdfast.postgres.quorum_lsn import sample_quorum_progress, wait_for_quorum
 from holdfast.postgres.server import Server
 from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
@@ -74,6 +75,8 @@ class Publisher:
     name: str = "a"
     api_port: int = field(default_factory=free_port)
     programs: list[Program] = field(default_factory=list)
+    refusals: dict[str, int] = field(default_factory=dict)
+    """The slots that the agent cannot record, with the number of attempts."""
 
     @property
     def proxy(self) -> Proxy:
@@ -145,9 +148,16 @@ async def publisher(lab: Lab, cluster: Cluster) -> AsyncIterator[Publisher]:
     await lab.execute("a", "SELECT pg_create_logical_replication_slot('s', 'test_decoding')")
     quorum = Quorum(frozenset([(await lab.standby(node, **SETTINGS))[1] for node in "bc"]), 1)
     await primary.set_quorum(quorum)
-    route = build_quorum_lsn_route(primary.instance)
+    refusals: dict[str, int] = {}
+
+    async def record_slot(name: str) -> None:
+        if name in refusals:
+            refusals[name] += 1
+            raise HoldfastError("the DCS is unavailable")
+
+    route = build_quorum_lsn_route(primary.instance, record_slot)
     http = HttpServer({}, [HttpRoute(route.method, route.path, route.handler, ("reader",))])
-    made = Publisher(lab, cluster, primary, quorum, http, lab.settings_of("a").port)
+    made = Publisher(lab, cluster, primary, quorum, http, lab.settings_of("a").port, refusals=refusals)
     await http.start(await listen("127.0.0.1", made.api_port, 16))
     await made.publish()
     await cluster.start(hold_timeout_ms=60_000, server_connect_timeout_ms=30_000)
@@ -198,6 +208,21 @@ async def test_start_beyond_the_end_of_wal_is_refused_and_leaves_the_slot_unchan
     assert "requested starting point 1/0 is ahead of the primary's WAL" in output
     await publisher.lab.until_rows("a", f"SELECT {WALSENDER}", present=False)
     await (await publisher.consume("-I", "0/1")).wait_for("'kept'")
+
+
+async def test_unrecorded_slot_holds_only_its_own_consumer(publisher: Publisher) -> None:
+    publisher.refusals.update(s=0, new=0)
+    await publisher.execute("INSERT INTO t VALUES ('kept')")
+    creator = await publisher.run("pg_recvlogical", "-S", "new", "--create-slot")
+    consumer = await publisher.consume()
+    await until(lambda: min(publisher.refusals.values()) >= 2)
+    await publisher.wait_for_replies()
+    assert consumer.output == ""
+    del publisher.refusals["s"]
+    await consumer.wait_for("'kept'")
+    assert creator.process.returncode is None
+    del publisher.refusals["new"]
+    assert await creator.process.wait() == 0
 
 
 async def test_login_that_waits_for_the_agent_survives_the_loss_of_its_walsender(publisher: Publisher) -> None:

@@ -14,6 +14,7 @@ from holdfast.core.pgwire.replication import (
     ReplicationMode,
     build_keepalive,
     get_replication_mode,
+    read_logical_slot_name,
     read_logical_start_lsn,
 )
 from holdfast.proxy.replication.output_queue import OutputQueue, StreamState
@@ -98,3 +99,17 @@ def test_replication_parameter_is_read_as_postgresql_reads_it(value: str, mode: 
 )
 def test_start_position_is_read_only_from_a_logical_start(query: bytes, lsn: int) -> None:
     assert read_logical_start_lsn(query) == lsn
+
+
+@pytest.mark.parametrize(
+    ("query", "name"),
+    [
+        (b'CREATE_REPLICATION_SLOT "feed"  LOGICAL pgoutput', "feed"),
+        (b"START_REPLICATION SLOT Feed LOGICAL 0/0", "feed"),
+        (b"CREATE_REPLICATION_SLOT " + b"s" * 70 + b" LOGICAL pgoutput", "s" * 63),
+        (b"CREATE_REPLICATION_SLOT feed TEMPORARY LOGICAL pgoutput", ""),
+        (b"START_REPLICATION SLOT feed PHYSICAL 0/10", ""),
+    ],
+)
+def test_slot_name_is_read_as_postgresql_reads_it(query: bytes, name: str) -> None:
+    assert read_logical_slot_name(query) == name

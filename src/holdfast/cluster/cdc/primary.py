@@ -48,6 +48,8 @@ class PrimarySlots:
         self._quorum_lsn = Lsn(0)
         self._consumers: dict[str, rules.ConsumerActivity] = {}
         self._feedback: dict[str, int | None] = {}
+        self._is_direct: dict[int, bool] = {}
+        """For the PID of each walsender, whether its client bypasses the proxies."""
         self._registry: SlotRegistry | None = None
         self._requests: dict[str, tuple[SyncRequest, int]] = {}
         """The last request of each standby, with its time."""
@@ -77,6 +79,10 @@ class PrimarySlots:
                 flush_lsn = Lsn(sample.flush_lsn)
                 self._quorum_lsn = Lsn(max(self._quorum_lsn, sample.quorum_lsn))
                 self._feedback = await self._store.read_feedback()
+            pids = {slot.walsender_pid for slot in slots.values() if slot.walsender_pid is not None}
+            self._is_direct = {pid: is_direct for pid, is_direct in self._is_direct.items() if pid in pids}
+            if new_pids := pids.difference(self._is_direct):  # pg_locks briefly blocks the lock manager
+                self._is_direct |= await self._store.classify_walsenders(new_pids)
             position = WalPosition(self.epoch, flush_lsn)
             consumers = {}
             now_ms = monotonic_ms()
@@ -84,7 +90,7 @@ class PrimarySlots:
                 if slot.marker is not None and not slot.marker.is_ready:  # the attempt before the promotion failed
                     await self._store.drop(name)
                     continue
-                marker = None if slot.is_table_sync else SlotMarker(slot.slot_id or position, self.epoch, True)
+                marker = None if slot.is_table_sync else self._build_marker(slot, position)
                 if marker is not None and marker != slot.marker:
                     await self._store.write_marker(name, marker)
                 marked = replace(slot, marker=marker)
@@ -95,6 +101,33 @@ class PrimarySlots:
             # The setting takes effect when this server becomes a standby.
             self._instance.configuration.needs_feedback = bool(rules.select_copied(self.slots))
 
+    def _build_marker(self, slot: Slot, position: WalPosition) -> SlotMarker:
+        slot_id = slot.slot_id or position
+        is_unprotected = slot.is_unprotected
+        # The former primary's value is needed until the gaps of the failover have been stored.
+        is_stored = self._registry is not None and self._registry.position.timeline == self.epoch
+        is_direct = self._is_direct.get(slot.walsender_pid or 0)
+        if is_direct is not None and (is_stored or slot_id.timeline == self.epoch):
+            state = self._require_observation().cluster_state
+            assert state is not None
+            is_unprotected = is_direct or not state.committed.quorum.num_sync
+        return SlotMarker(slot_id, self.epoch, True, is_unprotected)
+
+    async def record(self, name: str) -> None:
+        """Store the slot ``name`` in the DCS, unless it is there already or is not one that standbys copy."""
+        await self.refresh()
+        if self._is_unrecorded(name):
+            await self.store_registry()
+        if self._is_unrecorded(name):
+            raise HoldfastError("the record was changed concurrently")
+
+    def get_recorded_id(self, name: str) -> WalPosition | None:
+        return None if self._registry is None else self._registry.slot_ids.get(name)
+
+    def _is_unrecorded(self, name: str) -> bool:
+        recorded_id = self.get_recorded_id(name)
+        return any(slot.name == name and slot.slot_id != recorded_id for slot in rules.select_copied(self.slots))
+
     async def store_registry(self, *, force: bool = False) -> None:
         """Bring the DCS record up to date. Without slots and gaps, it is read only once unless ``force`` is set."""
         known = self._registry
@@ -103,8 +136,12 @@ class PrimarySlots:
         key = DcsKeys(self._agent.settings.cluster.name).logical_slots
         entry = await self._agent.dcs.get(key)
         stored = SlotRegistry() if entry is None else SlotRegistry.from_json(entry.value)
-        node = self._require_observation().node
-        registry = rules.update_registry(stored, self.slots, self._position, node, self._inherited)
+        o = self._require_observation()
+        assert o.cluster_state is not None
+        if o.cluster_state.committed.epoch != self.epoch:  # it does not tell yet whether this was a failover
+            raise NotPrimaryError("the promotion is not complete")
+        registry = rules.add_failover_gaps(stored, self.slots, o.cluster_state)
+        registry = rules.update_registry(registry, self.slots, self._position, o.node, self._inherited)
         revision = ABSENT_REVISION if entry is None else entry.revision
         if registry is stored or await self._agent.dcs.compare_and_swap(key, registry.to_json(), revision):
             self._registry = registry
@@ -180,6 +217,9 @@ class PrimarySlots:
             if status.not_ready_on and not self._consumers[status.name].slot.is_table_sync
         }
         yield from map(rules.describe_gap, report.gaps)
+        for slot in rules.select_copied(self.slots):
+            if self._is_direct.get(slot.walsender_pid or 0):
+                yield rules.describe_direct_consumer(slot.name)
         for status in report.slots:
             is_overdue = now_ms - since_ms.get(status.name, now_ms) >= Timeouts.slot_ready_timeout_ms
             yield from rules.list_findings(status, is_overdue=is_overdue)

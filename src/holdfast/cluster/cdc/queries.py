@@ -13,6 +13,7 @@ from typing import Final
 from holdfast.cluster.cdc.types import Slot, SlotFiles, SlotMarker
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
 from holdfast.postgres.config import get_slot_node
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
@@ -37,6 +38,10 @@ _FEEDBACK_QUERY: Final = r"""
 SELECT slot_name, catalog_xmin::text::bigint FROM pg_replication_slots
  WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\_%'
 """
+_RELAYED_QUERY: Final = f"""
+SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND (classid::int8 << 32 | objid::int8) = {RELAYED_LOCK_KEY}
+"""
+_ACTIVE_QUERY: Final = "SELECT active_pid FROM pg_replication_slots WHERE active"
 _CAPACITY_QUERY: Final = """
 SELECT current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots WHERE NOT temporary),
        EXISTS (SELECT FROM pg_settings WHERE name IN ('wal_level', 'max_replication_slots') AND pending_restart),
@@ -138,6 +143,12 @@ class SlotStore:
     async def read_feedback(self) -> dict[str, int | None]:
         """Return the ``catalog_xmin`` that each standby has reported."""
         return {get_slot_node(name): xmin for name, xmin in await self.session.fetch(_FEEDBACK_QUERY)}
+
+    async def classify_walsenders(self, pids: set[int]) -> dict[int, bool]:
+        """Return for each of ``pids`` that still uses a slot whether its client bypasses the proxies."""
+        relayed = {pid for (pid,) in await self.session.fetch(_RELAYED_QUERY)}
+        # The slots are read last, because a walsender that has exited lacks the lock too.
+        return {pid: pid not in relayed for (pid,) in await self.session.fetch(_ACTIVE_QUERY) if pid in pids}
 
     async def read_capacity(self) -> tuple[int, bool, int]:
         """Return the number of unused slots, whether a restart changes the limits, and the WAL segment size."""

@@ -8,6 +8,7 @@ from typing import Final
 
 from holdfast.cluster.cdc.types import Slot, SlotGap, SlotMarker, SlotRegistry, SlotStatus, SyncResponse
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.ha.observation import Observation
@@ -50,6 +51,7 @@ def assess_copy(copy: Slot, source: Slot, response: SyncResponse, replay_lsn: in
     """
     marker = copy.marker
     assert marker is not None
+    marker = replace(marker, is_unprotected=source.is_unprotected)
     is_covered = copy.confirmed_lsn >= source.confirmed_lsn or _is_at_most(source.catalog_xmin, copy.catalog_xmin)
     is_same_epoch = marker.epoch == response.epoch
     is_protected = marker.is_ready and is_same_epoch and _is_at_most(response.feedback_xmin, copy.catalog_xmin)
@@ -60,7 +62,7 @@ def assess_copy(copy: Slot, source: Slot, response: SyncResponse, replay_lsn: in
         if marker.is_ready and not is_same_epoch:  # the first feedback to a new primary is on its way
             return marker, None
         problem = "the primary has received no hot_standby_feedback"
-    return SlotMarker(marker.slot_id, response.epoch, problem is None), problem
+    return replace(marker, epoch=response.epoch, is_ready=problem is None), problem
 
 
 def is_dropped(slot: Slot, registry: SlotRegistry) -> bool:
@@ -98,6 +100,29 @@ def update_registry(
     if slot_ids == registry.slot_ids and not (slot_ids and is_new_epoch):
         return registry
     return SlotRegistry(position, slot_ids, tuple(gaps.values()))
+
+
+def add_failover_gaps(registry: SlotRegistry, slots: Iterable[Slot], state: ClusterState) -> SlotRegistry:
+    """Add a gap for each slot whose consumer can be ahead of a failover that ``registry`` precedes.
+
+    Such a consumer resumes beyond the divergence point, and PostgreSQL skips the new commits up to there.
+    """
+    recorded_epoch = registry.position.timeline
+    has_failed_over = any(deposed.epoch > recorded_epoch for deposed in state.deposed_leaders)
+    gaps = {}
+    for slot in slots:
+        if slot.slot_id is None or registry.slot_ids.get(slot.name) != slot.slot_id:
+            continue
+        if state.forced_epoch > recorded_epoch:
+            cause = "the failover was forced"
+        elif has_failed_over and slot.is_unprotected:
+            cause = "it bypassed the proxy or replication was asynchronous"
+        else:
+            continue
+        gaps[slot.name] = SlotGap(slot.name, state.epoch, f"its position can be in discarded WAL, because {cause}")
+    if not gaps:
+        return registry
+    return replace(registry, gaps=(*(gap for gap in registry.gaps if gap.name not in gaps), *gaps.values()))
 
 
 def mirror_registry(registry: SlotRegistry, remote_slots: Iterable[Slot], epoch: int) -> SlotRegistry:
@@ -208,6 +233,16 @@ def describe_gap(gap: SlotGap) -> Finding:
         f'logical slot "{gap.name}" was lost in epoch {gap.epoch}',
         f"The consumer can have missed changes, even if the slot has been recreated: {gap.reason}.",
         f"Resynchronize the consumer from a new snapshot, then run `holdfast status slots --clear-gap {gap.name}`.",
+    )
+
+
+def describe_direct_consumer(name: str) -> Finding:
+    return Finding(
+        "consumer_direct",
+        Severity.WARNING,
+        f'the consumer of logical slot "{name}" bypasses the proxy',
+        "It can receive commits that a failover discards, and then skip others, so a failover loses the slot.",
+        "Connect the consumer to the proxy's read-write port.",
     )
 
 

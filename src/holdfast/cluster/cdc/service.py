@@ -204,6 +204,15 @@ class SlotService:
             log.warning("slots.not_checked", error=str(error) or "timed out")
             return 0
 
+    async def record(self, name: str) -> None:
+        """Make sure that the loss of the primary's slot ``name`` would be reported. Raises `HoldfastError`."""
+        try:
+            await self.require_primary().record(name)
+        except (HoldfastError, OSError) as error:
+            if self._primary is not None and self._primary.get_recorded_id(name) is not None:
+                return  # an established consumer must be able to reconnect, because its slot retains WAL
+            raise HoldfastError(f'could not record slot "{name}" in the DCS: {error}') from error
+
     async def list_names(self) -> list[str]:
         """Name the slots of the running or stopped server. Raises `HoldfastError` and `OSError`."""
         async with self._listing_lock:  # a concurrent call would be taken for a stalled one

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 from pydantic import StringConstraints
 
+from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import Lsn, WalPosition
 
@@ -27,6 +28,8 @@ class SlotMarker(JsonRecord):
     """Epoch in which ``is_ready`` was determined."""
     is_ready: bool
     """True if the slot may be offered to its consumer when this server is promoted."""
+    is_unprotected: Annotated[bool, AddedIn("0.3.0")] = False
+    """True if the last consumer could receive commits that no standby had."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,10 @@ class Slot:
     def is_table_sync(self) -> bool:
         """True for the slot that a subscriber keeps while it copies one table."""
         return _TABLE_SYNC_NAME.fullmatch(self.name) is not None
+
+    @property
+    def is_unprotected(self) -> bool:
+        return self.marker is not None and self.marker.is_unprotected
 
     @property
     def slot_id(self) -> WalPosition | None:
@@ -97,7 +104,7 @@ class SyncResponse(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class SlotGap:
-    """A slot that ceased to be usable although no client dropped it."""
+    """A slot that ceased to be usable although no client dropped it, or whose consumer can have skipped commits."""
 
     name: str
     epoch: int

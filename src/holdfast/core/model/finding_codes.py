@@ -237,6 +237,7 @@ GROUPS: Final = (
         "runbooks/findings.md",
         _SERVICE_LOGS,
     ),
+    CodeGroup("consumer_direct", Area.SETUP, "admin/cdc.md", "Connect the consumer to the proxy's read-write port."),
     CodeGroup(
         "consumer_stalled slot_not_ready",
         Area.SETUP,

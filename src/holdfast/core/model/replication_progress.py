@@ -9,6 +9,8 @@ from pydantic import BaseModel
 QUORUM_LSN_PATH: Final = "/quorum-lsn"
 CLOSE_CODE_BASE: Final = 4000
 """On an error, the agent closes that route's WebSocket with this code plus the equivalent HTTP status."""
+RELAYED_LOCK_KEY: Final = 0x48465F52454C4159
+"""Key of the shared advisory lock by which the agent recognizes a logical walsender whose output a proxy holds."""
 
 
 class QuorumProgress(BaseModel, frozen=True):

@@ -21,6 +21,10 @@ _POSTGRES_EPOCH_S: Final = 946_684_800
 _LOGICAL_START: Final = re.compile(
     rb'\s*START_REPLICATION\s+SLOT\s*(?:"[^"]*"\s*|\w+\s+)LOGICAL\s+([0-9A-F]{1,8})/([0-9A-F]{1,8})', re.IGNORECASE
 )
+_LOGICAL_SLOT: Final = re.compile(
+    rb'\s*(?:CREATE_REPLICATION_SLOT|START_REPLICATION\s+SLOT)\s*(?:"(\w+)"\s*|(\w+)\s+)LOGICAL\b', re.IGNORECASE
+)
+_NAME_BYTES_MAX: Final = 63
 
 
 class ReplicationMode(Enum):
@@ -42,6 +46,12 @@ def read_logical_start_lsn(query: bytes) -> int:
     """Return the position at which a query starts logical replication; 0 if it names none or is another command."""
     match = _LOGICAL_START.match(query)
     return 0 if match is None else int(match[1], 16) << 32 | int(match[2], 16)
+
+
+def read_logical_slot_name(query: bytes) -> str:
+    """Return the logical slot that a query streams from or creates permanently; "" if it is another command."""
+    match = _LOGICAL_SLOT.match(query)
+    return "" if match is None else (match[1] or match[2].lower())[:_NAME_BYTES_MAX].decode()
 
 
 def build_keepalive(lsn: int, unix_time_s: float) -> bytes:

@@ -21,10 +21,11 @@ from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.proxy_peers import ConnectionShortage
+from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.md5 import compute_md5_response
-from holdfast.core.pgwire.replication import get_replication_mode
+from holdfast.core.pgwire.replication import ReplicationMode, get_replication_mode
 from holdfast.core.pgwire.scram import AuthenticationError, ScramClient
 from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.core.sql.commit_settings import scan_settings
@@ -155,6 +156,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.target = target
         self.user = self.database = ""
         self.is_walsender = False
+        self.is_logical_walsender = False
         self.connected_at_s = time.time()
         self.is_outdated = False
         """True if RECONNECT requires closing the connection as soon as it is idle."""
@@ -493,6 +495,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         timelines = [row[1:2] for row in await self.query("IDENTIFY_SYSTEM")]
         if self.parameters.get("in_hot_standby") == "on" or timelines != [[b"%d" % self.target.epoch]]:
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
+        if self.is_logical_walsender:  # after an error, the agent reports a direct consumer
+            await self._execute(m.query(f"select pg_catalog.pg_try_advisory_lock_shared({RELAYED_LOCK_KEY})"))
 
     def begin_rollback(self) -> None:
         """Detach the handler, and roll back the open transaction, if any. `finish_rollback` reads the response."""
@@ -617,6 +621,7 @@ async def log_in(
     connection.user = parameters["user"]
     connection.database = parameters.get("database") or connection.user
     connection.is_walsender = get_replication_mode(parameters) is not None
+    connection.is_logical_walsender = get_replication_mode(parameters) is ReplicationMode.LOGICAL
     credentials = users.get_credentials(parameters)
     target = _select_transport(target, credentials)
     async with _record_refusal(connection, credentials), _drop_on_failure(connection, connect_timeout_ms):

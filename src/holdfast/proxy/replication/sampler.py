@@ -40,9 +40,13 @@ class QuorumLsnError(Exception):
 
 
 class QuorumLsnSampler:
-    """Client of the agent's route. Concurrent callers share one request, which bounds the load."""
+    """Client of the agent's route. Concurrent callers share one request, which bounds the load.
 
-    def __init__(self, routing: Routing) -> None:
+    With ``slot``, the agent answers only once it has recorded that logical slot in the DCS.
+    """
+
+    def __init__(self, routing: Routing, slot: str = "") -> None:
+        self._slot = slot
         self._routing = routing
         self._lock = asyncio.Lock()
         self._requests = 0
@@ -86,7 +90,7 @@ class QuorumLsnSampler:
             ):
                 if socket is None or self._url != primary.api_url:
                     socket = await self._connect(primary.api_url)
-                await socket.send_bytes(b"")
+                await socket.send_bytes(self._slot.encode())
                 response = await socket.receive()
             if response.type is not aiohttp.WSMsgType.TEXT:
                 status = (socket.close_code or 0) - CLOSE_CODE_BASE

@@ -24,6 +24,7 @@ from holdfast.core.pgwire.replication import (
     ReplicationMode,
     build_keepalive,
     get_replication_mode,
+    read_logical_slot_name,
     read_logical_start_lsn,
 )
 from holdfast.core.pgwire.startup import StartupMessage
@@ -152,9 +153,16 @@ class ReplicationSessions:
             return False
         return self.endpoint.get_drop_reason(server) is None
 
-    async def sample(self, server: ServerConnection) -> QuorumProgress:
-        """Return a new sample that is valid for ``server``. Raises `QuorumLsnError`."""
-        progress = await self.sampler.sample()
+    async def sample(self, server: ServerConnection, slot: str = "") -> QuorumProgress:
+        """Return a new sample that is valid for ``server``, once any ``slot`` is recorded. Raises `QuorumLsnError`."""
+        if slot:
+            sampler = QuorumLsnSampler(self.endpoint.routing, slot)  # other connections must not wait for the DCS
+            try:
+                progress = await sampler.sample()
+            finally:
+                await sampler.close()
+        else:
+            progress = await self.sampler.sample()
         if progress.epoch != server.target.epoch or self.endpoint.must_withhold(server):
             raise QuorumLsnError(f"{server.target.node} may no longer be the primary.")
         return progress
@@ -225,6 +233,8 @@ class ReplicationSession:
         self._start_lsn = 0
         """Position of a logical START_REPLICATION that waits in ``_deferred`` until it has been checked."""
         self._deferred = b""
+        self._pending_slot = ""
+        """The logical slot of the current command. Unless it is recorded, a failover would lose it without an alarm."""
         self._is_client_backlogged = self._is_server_backlogged = False
         self._has_work = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -272,9 +282,12 @@ class ReplicationSession:
             self.terminate(m.fatal("08P01", str(violation)))
             return
         for kind, start, end in frames:
-            if kind == m.QUERY and (lsn := read_logical_start_lsn(buffer[start + HEADER_BYTES : end])):
-                self._start_lsn = max(self._start_lsn, lsn)
-                self._has_work.set()
+            if kind == m.QUERY:
+                query = buffer[start + HEADER_BYTES : end]
+                self._pending_slot = read_logical_slot_name(query)
+                if lsn := read_logical_start_lsn(query):
+                    self._start_lsn = max(self._start_lsn, lsn)
+                    self._has_work.set()
             if self._start_lsn:
                 self._deferred += buffer[start:end]
             else:
@@ -375,9 +388,12 @@ class ReplicationSession:
     async def _sample(self) -> QuorumProgress:
         """Return a sample of this connection's server. Raises `QuorumLsnError` after ``hold_timeout_ms``."""
         wait = Wait(self._endpoint.settings.timeouts.hold_timeout_ms / 1000, poll_s=ProxyTimeouts.reconnect_range_s)
+        slot = self._pending_slot
+        if self._start_lsn or self.queue.delivered.is_streaming:  # during a creation, the slot may not exist yet
+            self._pending_slot = ""
         while True:
             try:
-                return await self._sessions.sample(self.server)
+                return await self._sessions.sample(self.server, slot)
             except QuorumLsnError as error:
                 if error.is_permanent or not await wait.pause():
                     raise

@@ -11,7 +11,7 @@ import pytest
 from holdfast.cluster.cdc import rules
 from holdfast.cluster.cdc.types import Slot, SlotMarker, SlotRegistry, SyncResponse
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.cluster_state import DeposedLeader, EpochPhase
 from holdfast.core.model.lsn import Lsn
 from holdfast_lab.drill.cdc.checks import check_stream
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, streaming
@@ -169,3 +169,14 @@ def test_slots_of_both_regions_are_lost_when_a_standby_region_is_promoted() -> N
     assert [(gap.name, gap.epoch) for gap in promoted.gaps] == [("orders", 2), ("audit", 4)]
     assert all("between regions" in gap.reason for gap in promoted.gaps)
     assert rules.mirror_registry(promoted, [remote], 3) is promoted
+
+
+@pytest.mark.parametrize(
+    ("failover_epoch", "forced_epoch", "names"), [(2, 2, []), (3, 2, ["direct"]), (3, 3, ["orders", "direct"])]
+)
+def test_only_a_new_failover_loses_unprotected_slots(failover_epoch: int, forced_epoch: int, names: list[str]) -> None:
+    direct = replace(SOURCE, name="direct", marker=replace(MARKER, is_unprotected=True))
+    registry = rules.update_registry(SlotRegistry(), [SOURCE, direct], at(2, 500), "n1")
+    state = replace(make_state(), deposed_leaders=(DeposedLeader("n1", failover_epoch),), forced_epoch=forced_epoch)
+    slots = [SOURCE, direct, replace(direct, name="new")]
+    assert [gap.name for gap in rules.add_failover_gaps(registry, slots, state).gaps] == names
