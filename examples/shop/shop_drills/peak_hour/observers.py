@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import re
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -15,11 +17,13 @@ from typing import Final
 
 import psycopg
 
+from holdfast.core.model.errors import HoldfastError
 from holdfast.postgres.session import Connection, connect
 from holdfast_lab.drill.hosts.cluster import POSTGRES_PORT
 from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.probes import PROBE_TIMEOUT_S
-from shop_drills.peak_hour.checks import ServerSample
+from shop_drills.peak_hour import ramp_clients
+from shop_drills.peak_hour.checks import RAMP_CLIENTS, ServerSample
 
 INVESTIGATOR_ADDRESS: Final = "10.77.0.2"
 RAMP_STATEMENT: Final = "SELECT pg_sleep(0.4)"
@@ -39,12 +43,21 @@ async def repeat_until_lost(session: Connection, statement: str) -> None:
                 await session.execute(statement.encode())
 
 
-async def repeat_statement(dsn: str, statement: str) -> None:
-    """Run a statement without a pause until cancelled, and reconnect after an error."""
-    while True:
-        with contextlib.suppress(psycopg.OperationalError):
-            await repeat_until_lost(await psycopg.AsyncConnection.connect(dsn, autocommit=True), statement)
-        await asyncio.sleep(_RECONNECT_DELAY_S)
+async def run_ramp_clients(dsn: str) -> None:
+    """Repeat `RAMP_STATEMENT` in `RAMP_CLIENTS` sessions until cancelled. Raises `HoldfastError` if they end."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, ramp_clients.__file__, stdin=subprocess.PIPE, start_new_session=True
+    )
+    assert process.stdin is not None
+    try:
+        process.stdin.write(json.dumps([dsn, RAMP_STATEMENT, RAMP_CLIENTS]).encode() + b"\n")
+        status = await process.wait()
+        raise HoldfastError(f"the clients that measure the ramp exited with status {status}")
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        process.stdin.close()
+        await process.wait()
 
 
 async def probe_background_class(dsn: str, errors: list[str]) -> None:

@@ -234,8 +234,7 @@ class _PeakHourRun:
             for node, samples in self._samples.items()
         }
         dsn = self._cluster.app_dsn([_STANDBYS[1]], WRITE_PORT)
-        for _ in range(checks.RAMP_CLIENTS):
-            trial.start(observers.repeat_statement(dsn, observers.RAMP_STATEMENT))
+        trial.start(observers.run_ramp_clients(dsn))
         trial.confirm(await _poll(lambda: self._had_full_load(_PRIMARY)), "the primary carries the full load")
         await cancel_and_wait(samplers[_PRIMARY])
 
@@ -304,6 +303,7 @@ class _PeakHourRun:
         self._report(f"{_PRIMARY} crashes (SIGKILL), and {successor} has been promoted")
         require(await _poll(lambda: self._checkouts.ok.between(hung_s)), "checkout did not resume")
         resumed_s = min(reply.ended_s for reply in self._checkouts.ok.between(hung_s))
+        self._background_errors.clear()  # shedding during the saturation is no response to the failover
         stall_s = round(resumed_s - hung_s, 1)
         self.result.targets.append(make_target("checkout stall", stall_s, "s", at_most=_TARGET_STALL_S))
         return _Failure(hung_s, resumed_s, successor, control_file, proxies, sockets)
