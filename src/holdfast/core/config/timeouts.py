@@ -637,8 +637,8 @@ class ProxyTimeouts:
     """Timeout of one such request, which includes `QUORUM_WAIT_MS`."""
     replication_keepalive_interval_ms: ClassVar[int] = 1000
     """Interval between the proxy's own keepalive messages to a streaming replication client."""
-    outcome_request_timeout_ms: ClassVar[int] = 10_000
-    """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
+    outcome_request_timeout_ms: ClassVar[int] = 30_000
+    """Timeout of a request for the outcome of tracked commits. A retry makes a slow agent read the WAL again."""
     activity_interval_ms: ClassVar[int] = 400
     """Interval at which a proxy with traffic samples the load of its servers."""
     saturated_activity_interval_ms: ClassVar[int] = 150

@@ -32,6 +32,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.replication import read_flush_lsn, read_timeline_history
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
+from holdfast.system.waiting import Wait
 
 
 @dataclass(slots=True, eq=False)
@@ -121,7 +122,8 @@ class OutcomeService:
         request = _TokenRequest(lookups)
         self._token_requests.append(request)
         try:
-            async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
+            # A new primary is short of CPU time while clients reconnect, and a retry would begin the scan again.
+            async with Wait(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
                 if request.results is None:
                     await self._resolve_tokens(request)
         except TimeoutError:

@@ -147,6 +147,18 @@ async def test_requests_about_an_ended_epoch_share_a_scan(lab: Lab, monkeypatch:
     assert [result.rule for (result,) in results] == list(expected.values())
     assert scanned_epochs == [1, 2]
 
+    # A lookup outlasts its timeout if the agent spends that time waiting for a CPU.
+    async def scan_slowly(*arguments: Any) -> TokenScan:
+        await asyncio.sleep(0.6)
+        return await find_tokens(*arguments)
+
+    with monkeypatch.context() as starved:
+        starved.setattr(service, "find_tokens", scan_slowly)
+        starved.setattr(Timeouts, "commit_lookup_timeout_ms", 500)
+        starved.setattr("holdfast.system.waiting.WaitClock.measure_cpu_wait_s", lambda _, elapsed_s: elapsed_s)
+        (slow,) = await outcomes.resolve_tokens([TokenQuery("cd-1-8", 1, start_lsn, 8)])
+    assert slow.rule == "token.committed"
+
     # The barrier has confirmed the WAL of the ended epoch, but nothing confirms that of the current one.
     await new.set_quorum(None)
     agent.settings.timeouts = Timeouts(agent_statement_timeout_ms=200)
