@@ -119,6 +119,13 @@ async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
     assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in text
     assert "1 transaction to re-apply in full" in text
 
+    required, ignored = (t["xid"] for t in result["transactions"])
+    amended = tmp_path / "amended.sql"
+    match(policy_cluster, "--ledger", ledger, *ours, "--sql", amended, "--exclude", required, "--include", ignored)
+    assert "the ledger does not require it" in script.read_text()
+    assert "the ledger does not require it" not in amended.read_text()
+    assert "excluded by the operator" in amended.read_text()
+
     psql = Path(policy_cluster.file.postgresql.path, "psql")
     dsn = policy_cluster.write_dsn
     running = await asyncio.create_subprocess_exec(psql, "-v", "ON_ERROR_STOP=1", "-q", "-f", script, dsn)

@@ -16,7 +16,14 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option
-from holdfast.cli.reconcile import identity_option, reconcile
+from holdfast.cli.reconcile import (
+    accept_references_option,
+    accept_unverified_option,
+    exclude_option,
+    identity_option,
+    include_option,
+    reconcile,
+)
 from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.quoting import escape_for_terminal
@@ -55,7 +62,7 @@ def show(ctx: click.Context, as_json: bool) -> None:
 
     The output states that no acknowledged commit was lost only if the WAL and the event log prove it; otherwise it
     lists what is unknown. It also names the clients whose transactions were interrupted, as seen by the proxies. Exit
-    with status 1 if a node does not respond, because its transactions are then missing from the list.
+    with status 1 unless it is proved that no acknowledged commit was lost, which requires every node to respond.
     """
     from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
     from holdfast.incident.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
@@ -80,7 +87,7 @@ def show(ctx: click.Context, as_json: bool) -> None:
     else:
         _print_reports(reports, unreachable, loss_assessment, synchronous)
         _print_attribution(attribution)
-    ctx.exit(EXIT_FAILED if unreachable else 0)
+    ctx.exit(0 if loss_assessment.nothing_lost else EXIT_FAILED)
 
 
 @lost.command("rows")
@@ -101,7 +108,7 @@ def rows(table: str | None, node: str | None, epoch: int | None, identity: Path 
 
 
 @lost.command("sql")
-@click.option("--include", multiple=True, type=click.INT, metavar="XID", help="Also restore this transaction.")
+@include_option
 @click.option(
     "--include-response",
     multiple=True,
@@ -109,19 +116,9 @@ def rows(table: str | None, node: str | None, epoch: int | None, identity: Path 
     metavar="RESPONSE",
     help="Also restore the transactions whose clients had this response, as named in the script's summary.",
 )
-@click.option("--exclude", multiple=True, type=click.INT, metavar="XID", help="Do not restore this transaction.")
-@click.option(
-    "--accept-changed-references",
-    is_flag=True,
-    help="Assume that referenced rows which were written after the failover were updated, not replaced.",
-)
-@click.option(
-    "--accept-unverified",
-    multiple=True,
-    type=click.INT,
-    metavar="XID",
-    help="Do not check this transaction with ordinary triggers, or for references without a foreign key.",
-)
+@exclude_option
+@accept_references_option
+@accept_unverified_option
 @click.option("--dbname", help="Only the transactions of this database.")
 @click.option("--dry-run", is_flag=True, help="Print a script that shows the same summary, but commits nothing.")
 @node_option

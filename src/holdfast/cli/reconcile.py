@@ -31,6 +31,24 @@ identity_option = click.option(
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="File with an age private key, if the rows are encrypted to `capture.recipients`.",
 )
+include_option = click.option(
+    "--include", multiple=True, type=click.INT, metavar="XID", help="Also restore this transaction."
+)
+exclude_option = click.option(
+    "--exclude", multiple=True, type=click.INT, metavar="XID", help="Do not restore this transaction."
+)
+accept_references_option = click.option(
+    "--accept-changed-references",
+    is_flag=True,
+    help="Assume that referenced rows which were written after the failover were updated, not replaced.",
+)
+accept_unverified_option = click.option(
+    "--accept-unverified",
+    multiple=True,
+    type=click.INT,
+    metavar="XID",
+    help="Do not check this transaction with ordinary triggers, or for references without a foreign key.",
+)
 
 
 @click.command()
@@ -69,12 +87,17 @@ identity_option = click.option(
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write all findings that need action to this file as JSON lines.",
 )
+@include_option
+@exclude_option
+@accept_references_option
+@accept_unverified_option
 @identity_option
 @cluster_options
 @json_option
 @click.pass_context
 def reconcile(
     ctx: click.Context,
+    *,
     ledger: str,
     query: str | None,
     table: str | None,
@@ -85,6 +108,10 @@ def reconcile(
     null: str,
     sql_file: Path | None,
     list_file: Path | None,
+    include: tuple[int, ...],
+    exclude: tuple[int, ...],
+    accept_changed_references: bool,
+    accept_unverified: tuple[int, ...],
     identity: Path | None,
     as_json: bool,
 ) -> None:
@@ -94,10 +121,19 @@ def reconcile(
     Each ledger entry and each lost row matches exactly one rule. Values are compared by type, not as text. Holdfast
     never runs the script that --sql writes. Exit with status 1 if action is needed or a node does not respond.
     """
+    from holdfast.incident.forensics.lost.salvage.selection import Selection
     from holdfast.incident.forensics.reconcile.operations import ReconcileRequest
     from holdfast.incident.forensics.reconcile.operations import reconcile as reconcile_ledger
     from holdfast.incident.forensics.reconcile.script import write_script
 
+    choices = Selection(
+        included=frozenset(include),
+        excluded=frozenset(exclude),
+        accepted=frozenset(accept_unverified),
+        accepts_changed_references=accept_changed_references,
+    )
+    if sql_file is None and choices != Selection():
+        raise ConfigurationError("--include, --exclude and the --accept options change only the script: add --sql FILE")
     request = ReconcileRequest(
         _open_ledger(ledger, query, kind, delimiter, null),
         table,
@@ -115,7 +151,9 @@ def reconcile(
                 )
             finally:
                 progress.finish()
-            return result, await write_script(cluster, sql_file, result, identity) if sql_file is not None else 0
+            if sql_file is None:
+                return result, 0
+            return result, await write_script(cluster, sql_file, result, identity, choices)
 
         result, rolled_back = run_with_cluster(work)
     if as_json:

@@ -302,7 +302,7 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
 
 def has_unreplicated_commits(running: Running) -> bool:
     """Return True if commits without a recorded response were in flight at a crash, which happens by chance."""
-    reports = run_json("incident", "lost", "show", *running.config)["reports"]
+    reports = json.loads(holdfast("incident", "lost", "show", *running.config, "--json").stdout)["reports"]
     return not all(ClientResponse(t["client_response"]).is_unacknowledged for a in reports for t in a["transactions"])
 
 
@@ -407,8 +407,8 @@ def test_export_of_everything_has_the_same_events_in_both_formats(running: Runni
 
 def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Running) -> None:
     assert running.wait_until_healthy()["epoch"] > 1
-    result = run_json("incident", "lost", "show", *running.config)
     proved = not has_unreplicated_commits(running)
+    result = run_json("incident", "lost", "show", *running.config, status=0 if proved else 1)
     assert (result["nothing_lost"], result["unreachable"]) == (proved, [])
     assert all("did not wait for the quorum" in doubt for doubt in result["doubts"])
     assert all(report["quorum_required"] for report in result["reports"])
@@ -444,7 +444,7 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
         (evidence / CHANGES_FILE).write_text("")
         (evidence / "rows" / "app.public.t.jsonl").write_text(json.dumps(ROW) + "\n")
         where = (*running.config, "--node", "n2", "--epoch", "901")
-        shown = run_json("incident", "lost", "show", *running.config)
+        shown = run_json("incident", "lost", "show", *running.config, status=1)
         assert shown["nothing_lost"] is False
         assert "n2 may have acknowledged 1 transaction that is not in epoch 901" in shown["doubts"]
         listed = shown["reports"][-1]

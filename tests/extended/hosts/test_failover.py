@@ -79,7 +79,7 @@ async def test_rebooted_lone_primary_is_forced_and_other_hosts_return(cluster: H
     await write(cluster, "n2", 4)
     assert await cluster.wait_until_healthy(TIMEOUT_S)
     for name in ("n2", "n3"):
-        print(survivor.run(RETURN.replace("pg-prod-01", name)))
+        print(survivor.run(RETURN.replace("pg-prod-01", name).rstrip() + " || test $? = 1"))
     assert await list_dcs_members(cluster) == ["n1", "n2", "n3"]
     print(await run(cluster, "incident list"))
     survivor.power_off()

@@ -32,7 +32,7 @@ ROUTINE = (
     ("incident show", "pg-prod-02"),
     ("incident report --output report.html", "report.html"),
     ("incident export", "epoch"),
-    ("incident lost show", ""),
+    ("incident lost show || test $? = 1", "acknowledged commit"),
     ("! incident lost rows", "no report with salvaged rows"),
     ("! incident lost sql", "no report with salvaged rows"),
     ("! incident lost reconcile --ledger ledger.csv --key id", "no rows were lost"),

@@ -58,7 +58,7 @@ def test_documented_steps_add_a_region_and_recover_from_its_loss() -> None:
         workstation.run(RECONNECT)
         wait_for_status("main: fenced")
         assert "Lost transactions found in its WAL: 1," in workstation.run(select + rejoin)
-        assert "app.public.greetings: 1 inserted" in workstation.run(select + show)
+        assert "app.public.greetings: 1 inserted" in workstation.run(f"{select}{show.rstrip()} || test $? = 1")
         wait_for_status("Both regions are healthy")
         assert "No commit was lost" in workstation.run(select + move_back)
         texts = workstation.run(f"{PSQL} \"select text from greetings where text in ('lost', 'promoted')\"")

@@ -47,7 +47,7 @@ class Selection:
         if lost.xid in self.excluded:
             return State.NOT_SELECTED, "excluded by the operator"
         if self.in_ledger is not None:
-            if (timeline, lost.xid) not in self.in_ledger:
+            if (timeline, lost.xid) not in self.in_ledger and not is_included:
                 return State.NOT_SELECTED, "the ledger does not require it"
         elif not (is_included or response.is_restored_by_default or response in self.responses):
             state = State.NOT_SELECTED if response in _SETTLED else State.NEEDS_DECISION
