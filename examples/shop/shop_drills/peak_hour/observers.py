@@ -32,7 +32,15 @@ _SAMPLE_QUERY: Final = """
 SELECT NOT pg_is_in_recovery(), count(*) FROM pg_stat_get_activity(NULL) WHERE state = 'active' AND query = %s
 """
 _SAMPLE_INTERVAL_S: Final = 0.25
+_CLIENT_NICENESS: Final = -10
 _RECONNECT_DELAY_S: Final = 0.5
+
+
+def prioritize(pid: int) -> None:
+    """Let a process run ahead of the hosts, as on a machine of its own. The fault must saturate only the database."""
+    os.setpriority(os.PRIO_PROCESS, pid, _CLIENT_NICENESS)
+    with contextlib.suppress(FileNotFoundError):  # with autogroups, only that of the session counts (sched(7))
+        Path(f"/proc/{pid}/autogroup").write_text(str(_CLIENT_NICENESS))
 
 
 async def repeat_until_lost(session: Connection, statement: str) -> None:
@@ -50,6 +58,7 @@ async def run_ramp_clients(dsn: str) -> None:
     )
     assert process.stdin is not None
     try:
+        prioritize(process.pid)
         process.stdin.write(json.dumps([dsn, RAMP_STATEMENT, RAMP_CLIENTS]).encode() + b"\n")
         status = await process.wait()
         raise HoldfastError(f"the clients that measure the ramp exited with status {status}")

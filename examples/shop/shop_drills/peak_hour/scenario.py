@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
 import shlex
 import signal
@@ -67,7 +66,6 @@ _QUERY_SESSIONS: Final = 12
 _SATURATION_S: Final = 30
 _MAX_SHARE_PERCENT: Final = 25
 """Share of a CPU above which a backend had too few competitors, so that the run proves nothing."""
-_SHOP_NICENESS: Final = -10
 _TARGET_STALL_S: Final = 5
 _POLL_INTERVAL_S: Final = 0.05
 _CONTROL_FILE: Final = "global/pg_control"
@@ -136,13 +134,6 @@ async def _run_command(cluster: HostCluster, *arguments: str) -> str:
     if done.returncode != 0:
         raise HoldfastError(f"`holdfast {shlex.join(arguments)}` failed: {(done.stdout + done.stderr).strip()}")
     return done.stdout
-
-
-def _prioritize(pid: int) -> None:
-    """Let a process run ahead of the hosts, as on a machine of its own. The fault must saturate only the database."""
-    os.setpriority(os.PRIO_PROCESS, pid, _SHOP_NICENESS)
-    with contextlib.suppress(FileNotFoundError):  # with autogroups, only that of the session counts (sched(7))
-        Path(f"/proc/{pid}/autogroup").write_text(str(_SHOP_NICENESS))
 
 
 def _list_proxy_files(proxies: list[ProcessHandle]) -> set[str]:
@@ -225,7 +216,7 @@ class _PeakHourRun:
         self._shop.components = ("valkey", *PROVIDERS, "app1", "worker1")
         await self._shop.start(*self._shop.components)
         for name in self._shop.components:
-            _prioritize(self._shop.pid(name))
+            observers.prioritize(self._shop.pid(name))
 
     async def _start_ramp_clients(self) -> None:
         trial = self._trial
