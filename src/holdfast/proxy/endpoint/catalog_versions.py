@@ -46,11 +46,13 @@ class _Source:
     answered_s: float = -math.inf
     is_failing: bool = False
 
-    def begin_wait(self) -> Wait:
+    def begin_wait(self, promotion_seen_s: float) -> Wait:
         """Return the wait for an answer. On a busy host, a login alone could exceed the normal timeout every time."""
         timeout_s = ProxyTimeouts.catalog_version_timeout_ms / 1000
         if self.is_failing:  # no client waits
             return Wait(_LONGEST_WAIT_FACTOR**2 * timeout_s)
+        if time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s:  # the wait extends the outage
+            return Wait.fixed(timeout_s)
         if time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000:  # the agent must log in
             return Wait.fixed(_LONGEST_WAIT_FACTOR * timeout_s)
         return Wait(timeout_s, max_factor=_LONGEST_WAIT_FACTOR)
@@ -62,6 +64,8 @@ class CatalogVersionClient:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._sources: dict[tuple[str, str], _Source] = {}
+        self._primary_epoch = 0
+        self._promotion_seen_s = -math.inf
         self._http_session: aiohttp.ClientSession | None = None
 
     def request(self, target: ServerTarget, database: str) -> asyncio.Future[CatalogVersion] | None:
@@ -69,6 +73,10 @@ class CatalogVersionClient:
         # A name that is not ASCII has no known encoding.
         if target.is_remote or not (target.api_url and database.isascii() and self._routing.agent_token.headers):
             return None
+        if target.is_primary and target.epoch != self._primary_epoch:
+            if self._primary_epoch:
+                self._promotion_seen_s = time.monotonic()
+            self._primary_epoch = target.epoch
         source = self._get_source(target, database)
         if time.monotonic() < source.retry_at_s:
             return None
@@ -126,7 +134,7 @@ class CatalogVersionClient:
     async def _fetch(self, source: _Source) -> CatalogVersion:
         try:
             async with (
-                source.begin_wait(),
+                source.begin_wait(self._promotion_seen_s),
                 self._get_http_session().get(source.url, headers=self._routing.agent_token.headers) as response,
             ):
                 response.raise_for_status()

@@ -1,0 +1,27 @@
+"""The time for which a client waits for an agent's catalog version."""
+
+from __future__ import annotations
+
+import socket
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION
+from holdfast.proxy.endpoint.catalog_versions import CatalogVersionClient
+from holdfast.system.waiting import Wait
+
+
+async def test_new_primary_gets_no_extra_time_for_its_login() -> None:
+    routing: Any = SimpleNamespace(agent_token=SimpleNamespace(headers={"Authorization": "x"}), agent_tls=None)
+    client = CatalogVersionClient(routing)
+    with socket.socket() as refusing, mock.patch.object(Wait, "fixed", wraps=Wait.fixed) as fixed:
+        refusing.bind(("127.0.0.1", 0))
+        for epoch in (1, 2):
+            url = f"http://127.0.0.1:{refusing.getsockname()[1]}/n{epoch}"
+            target: Any = SimpleNamespace(is_remote=False, is_primary=True, epoch=epoch, api_url=url)
+            answer = client.request(target, "app")
+            assert answer is not None
+            assert await answer == UNKNOWN_CATALOG_VERSION
+    await client.close()
+    assert fixed.call_args_list == [mock.call(2.0), mock.call(0.5)]
