@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -18,7 +18,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.core.config.settings import NodeSettings, WitnessSettings
+    from holdfast.core.config.settings import ClientSettings, NodeSettings, WitnessSettings
 
 T = TypeVar("T")
 
@@ -101,9 +101,26 @@ def _get_command_name() -> str:
 def read_voter_settings() -> NodeSettings | WitnessSettings | None:
     """Return the selected file's settings if it is that of an agent or a witness. Raises `ConfigurationError`."""
     from holdfast.core.config.settings import parse_voter_settings
+    from holdfast.system.account import refuse_root
 
     source, path = _select_source()
-    return None if source == "--dir" else parse_voter_settings(read_config(path, source), path, os.environ)
+    settings = None if source == "--dir" else parse_voter_settings(read_config(path, source), path, os.environ)
+    if settings is not None:
+        refuse_root(path)  # these settings name programs
+    return settings
+
+
+def read_client_settings(path: Path, source: str, environment: Mapping[str, str] | None = None) -> ClientSettings:
+    """Return a client's settings from any file. Raises `ConfigurationError`, which names ``source``."""
+    from holdfast.core.config.settings import parse_client_settings
+    from holdfast.system.account import require_own_secret
+
+    settings = parse_client_settings(read_config(path, source), path, environment)
+    dcs = settings.dcs
+    for secret in (settings.api.token_file, dcs.password_file, dcs.reader_password_file, dcs.proxy_password_file):
+        if secret is not None:
+            require_own_secret(path, secret)
+    return settings
 
 
 def read_node_settings() -> NodeSettings | None:
@@ -153,6 +170,5 @@ def _open_cluster(source: str, path: Path) -> ClusterClient:
     if source == "--dir":
         return load_local_clusters().open(path)
     from holdfast.api.client import ClusterClient
-    from holdfast.core.config.settings import parse_client_settings
 
-    return ClusterClient(parse_client_settings(read_config(path, source), path, os.environ))
+    return ClusterClient(read_client_settings(path, source, os.environ))

@@ -18,6 +18,8 @@ from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.formatting import format_bytes, format_duration, pluralize
 from holdfast.postgres.installation import find_installation
+from holdfast.system.account import refuse_root, require_unprivileged
+from holdfast.system.file_status import is_directory
 
 _MAX_NOT_COMPARED = 5
 
@@ -32,6 +34,10 @@ class Rehearser:
         )
         if self._settings.repository is None:
             raise ConfigurationError("--rehearse needs a backup repository: use --from, or an agent's file as --config")
+        if node is not None and is_directory(node.node.state_dir):
+            refuse_root(node.node.state_dir, work_dir)  # an agent that runs as root already trusts its server
+        else:
+            require_unprivileged("--rehearse")
         if key_file is not None:
             self._settings = self._settings.model_copy(update={"key_file": key_file, "key_command": ()})
         self._bin_dir = node.postgres.bin_dir if node else None

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.cluster_lookup import read_client_settings, run_with_cluster
 from holdfast.cli.drain import drain_options
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.local_clusters import load_local_clusters
@@ -66,13 +66,12 @@ async def _add(
 ) -> RegionResult:
     from holdfast.api.client import ClusterClient
     from holdfast.change.region.operations import add_region
-    from holdfast.core.config.settings import parse_client_settings
 
     if standby is None:
         return await load_local_clusters().add_region(home, name, progress, dry_run=dry_run)
     if name is not None:
         raise click.UsageError("The file of --standby has the new region's name: omit --name.")
-    client = ClusterClient(parse_client_settings(read_config(standby, "--standby"), standby))
+    client = ClusterClient(read_client_settings(standby, "--standby"))
     try:
         return await add_region(home, client, progress, dry_run=dry_run)
     finally:

@@ -33,6 +33,7 @@ from holdfast.cli.output import (
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.formatting import format_bytes, format_duration
 from holdfast.core.model.lsn import Lsn
+from holdfast.system.account import refuse_root, require_unprivileged, resolve_os_user
 from holdfast.system.file_status import is_regular_file
 
 if TYPE_CHECKING:
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 _PROGRESS_STEPS = 1000
-_NODE_VOLUME = Path("/var/lib/holdfast")
 _LOCAL_SOURCE = "a local cluster's directory, " if has_local_clusters() else ""
 
 
@@ -251,6 +251,7 @@ def read_backup_settings(
     from holdfast.core.config.settings import BackupSettings, RepositorySettings, parse_settings
 
     def read_section(path: Path, environment: Mapping[str, str] | None = None) -> BackupSettings:
+        refuse_root(path)  # the section can name a command
         model = create_model("File", backup=(BackupSettings, BackupSettings()))  # ignores the other sections
         parsed = parse_settings(read_config(path, "--from"), model, str(path), environment)
         section: BackupSettings = dict(parsed)["backup"]
@@ -264,6 +265,7 @@ def read_backup_settings(
     elif is_regular_file(path):
         settings = read_section(path)
     elif (local := load_local_clusters()).has_cluster(path):
+        refuse_root(path)
         settings = local.read_first_node(path).backup
     else:
         location = str(path)
@@ -320,18 +322,20 @@ async def _open_source(options: _Options, work_dir: Path, time_ms: float | None 
 
 async def _examine(options: _Options, directory: Path, kind: str) -> None:
     from holdfast.backup.captured_node import run_while_space_lasts
-    from holdfast.system.account import refuse_root
 
     work_dir = options.work_dir or Path(tempfile.gettempdir())
-    # On a node, the live server has the user that also owns the temporary server's directory.
-    refuse_root(directory, work_dir, options.config, _NODE_VOLUME)
+    refuse_root(directory, work_dir)
+    # The agents of root's local cluster already trust their servers.
+    if options.source and load_local_clusters().has_cluster(Path(options.source)):
+        refuse_root(Path(options.source))
+    else:
+        require_unprivileged(f"--{kind}")
     await run_while_space_lasts(work_dir, lambda: _serve_saved_node(options, directory, kind))
 
 
 async def _serve_saved_node(options: _Options, directory: Path, kind: str) -> None:
     from holdfast.backup.captured_node import describe_capture, inspect_snapshot, start_captured_node, unpack_capture
     from holdfast.postgres.layout import InstanceLayout
-    from holdfast.system.account import resolve_os_user
     from holdfast.system.threads import run_in_thread
 
     with make_scratch_dir(options.work_dir) as scratch_dir:

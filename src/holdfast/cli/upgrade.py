@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.cluster_lookup import read_client_settings, read_config, run_with_cluster
 from holdfast.cli.drain import drain_options
 from holdfast.cli.local_clusters import load_local_clusters
 from holdfast.cli.output import (
@@ -181,14 +181,13 @@ async def _open_destination(
 def _open_target(location: Path, name: str | None) -> ClusterClient:
     """Return a client for the target, whose stored path may belong to another cluster on this host."""
     from holdfast.api.client import ClusterClient
-    from holdfast.core.config.settings import parse_client_settings
 
     if is_directory(location):
         return load_local_clusters().open(location)
     hint = f"name a configuration file of cluster {name} with --target"
     if not os.path.exists(location):
         raise ConfigurationError(f"{location} does not exist on this host: {hint}")
-    settings = parse_client_settings(read_config(location, "--target"), location)
+    settings = read_client_settings(location, "--target")
     if name not in (None, settings.cluster.name):
         raise ConfigurationError(f"{location} belongs to cluster {settings.cluster.name}: {hint}")
     return ClusterClient(settings)

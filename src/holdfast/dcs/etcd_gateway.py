@@ -31,6 +31,7 @@ from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.system import schedule
+from holdfast.system.account import read_confined
 from holdfast.system.resolver import learn_address
 from holdfast.system.security.file_cache import FileCache
 from holdfast.system.security.http_client import refuse_proxy
@@ -501,7 +502,7 @@ class EtcdGateway:
         if path is None:
             raise ConfigurationError("dcs.user is set but dcs.password_file is not: set both, or neither")
         try:
-            password = path.read_text(encoding="utf-8").rstrip("\r\n")
+            password = read_confined(path).rstrip("\r\n")
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigurationError(f"dcs.{setting} cannot be read: {error}") from error
         if not password:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import pwd
-from contextlib import suppress
+import stat
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+
+_SERVER_USER = "postgres"
+_MAX_LINKS = 40
+"""See path_resolution(7)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,14 +33,82 @@ def is_running_as(name: str) -> bool:
         return False
 
 
+def _split_untrusted(path: Path, links_left: int = _MAX_LINKS) -> tuple[Path, ...]:
+    """Split a path after the first component that postgres owns. Return nothing if none is, or if this is not root.
+
+    Nothing beyond that component is examined, because postgres could change it afterwards.
+    """
+    if os.geteuid() != 0 or not links_left:
+        return ()
+    with suppress(KeyError, OSError):
+        uid = pwd.getpwnam(_SERVER_USER).pw_uid
+        path = path.absolute()
+        for head in (*reversed(path.parents), path):
+            status = head.lstat()
+            if status.st_uid == uid:
+                return head, path.relative_to(head)
+            if stat.S_ISLNK(status.st_mode):
+                return _split_untrusted(head.parent / head.readlink() / path.relative_to(head), links_left - 1)
+    return ()
+
+
+def read_confined(path: Path) -> str:
+    """Read a UTF-8 file. Root follows no link that postgres can have made. Raises `OSError` and `UnicodeError`."""
+    if not (untrusted := _split_untrusted(path)):
+        return path.read_text(encoding="utf-8")
+    head, rest = untrusted
+    with ExitStack() as stack:
+        descriptor: int | None = None
+        for name in (str(head), *rest.parts):
+            if name == ".." or stat.S_ISLNK(os.lstat(name, dir_fd=descriptor).st_mode):
+                raise PermissionError(errno.EACCES, f"root follows no link that {_SERVER_USER} can change", str(path))
+            descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=descriptor)
+            stack.callback(os.close, descriptor)
+        assert descriptor is not None
+        with open(descriptor, encoding="utf-8", closefd=False) as stream:
+            return stream.read()
+
+
+def require_own_secret(config: Path, secret: Path) -> None:
+    """Raise `ConfigurationError` if postgres could use ``config`` to make root send it another user's file."""
+    if not (untrusted := _split_untrusted(config)):
+        return
+    head, rest = untrusted
+    directory = head if rest.parts else head.parent
+    found = _split_untrusted(secret)
+    # Elsewhere, such as in /tmp, postgres could replace the component that has been examined.
+    is_beside = any(secret.absolute().is_relative_to(place) for place in (directory, config.absolute().parent))
+    if not (found and is_beside and directory in (found[0], found[0].parent)):
+        raise ConfigurationError(
+            f"{_SERVER_USER} can change {config}, which names {secret}: run this command with `sudo -u {_SERVER_USER}`"
+        )
+
+
+def require_unprivileged(option: str) -> None:
+    """Raise `ConfigurationError` if this process is root, which would work in a temporary server's directory.
+
+    Both that server's user and the author of its data could redirect root's writes there.
+    """
+    if os.geteuid() == 0:
+        raise ConfigurationError(
+            f"{option} starts a server, and cannot be used by root: "
+            f"run this command as another user, such as with `sudo -u {_SERVER_USER}`"
+        )
+
+
 def refuse_root(*paths: Path | None) -> None:
     """Raise `ConfigurationError` if this process is root, and one of the paths belongs to another user.
 
-    That user could redirect root's writes with a link, and could not use the files that root creates.
+    That user could choose the programs that root runs, or redirect root's writes with a link, and could not use the
+    files that root creates. A path below a directory of postgres counts as that user's.
     """
     if os.geteuid() != 0:
         return
     for path in filter(None, paths):
+        if untrusted := _split_untrusted(path):
+            raise ConfigurationError(
+                f"{untrusted[0]} belongs to {_SERVER_USER}: run this command with `sudo -u {_SERVER_USER}`"
+            )
         try:
             uid = path.lstat().st_uid or path.stat().st_uid
         except (FileNotFoundError, NotADirectoryError):

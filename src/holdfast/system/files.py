@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.system.account import OsUser
+from holdfast.system.account import OsUser, read_confined
 from holdfast.system.file_status import is_directory
 
 _FICLONE = 0x40049409  # ioctl_ficlone(2)
@@ -58,7 +58,7 @@ def open_atomically(path: Path, owner: OsUser | None, mode: int = 0o600, *, sync
 def read_secret(path: Path) -> str:
     """Return the password or token in a file. Raises `ConfigurationError` if the file cannot be read."""
     try:
-        return path.read_text().strip()
+        return read_confined(path).strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a text file"
         raise ConfigurationError(f"{path}: {reason}: restore the file, or run as the cluster's owner") from error

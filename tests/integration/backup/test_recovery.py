@@ -186,8 +186,9 @@ async def test_capture_starts_with_its_unarchived_commits_and_stays_unchanged(
     job = CaptureJob("a", "00000001", "0", request, layout, lab.root / "captures", settings, None, wal_range, b"{}", {})
     capture = Path(CaptureWorker(job, threading.Event(), ignore).run().directory)
 
+    change_owner(lab.root, layout.owner)
     arguments = "--capture", capture, "--from", lab.root / "repository", "--work-dir", lab.root, "--json"
-    async with start_restore(lab, *arguments) as process:
+    async with start_restore(lab, *arguments, user=layout.owner) as process:
         assert process.stdout is not None
         dsn = json.loads(await process.stdout.readline())["dsn"]
         assert await probes.fetch(dsn, "SELECT n FROM t ORDER BY n") == [(1,), (2,)]
@@ -208,10 +209,11 @@ async def test_read_only_snapshot_starts_without_touching_the_files_that_it_name
         file.write(f"external_pid_file = '{pid_file}'\n")
     snapshot = lab.root / "snapshot"
     arguments = "--snapshot", snapshot, "--work-dir", lab.root, "--json"
-    copy = shutil.copytree(layout.data_dir, lab.root / "copy")  # root starts no directory of another user's
+    copy = shutil.copytree(layout.data_dir, lab.root / "copy")
+    change_owner(lab.root, layout.owner)
     with private_mounts():
         subprocess.run(["mount", "--mkdir", "--bind", "-r", copy, snapshot], check=True)  # noqa: ASYNC221
-        async with start_restore(lab, *arguments) as process:
+        async with start_restore(lab, *arguments, user=layout.owner) as process:
             assert process.stdout is not None
             dsn = json.loads(await process.stdout.readline())["dsn"]
             assert await probes.fetch(dsn, "SELECT n FROM t") == [(1,)]
@@ -219,14 +221,16 @@ async def test_read_only_snapshot_starts_without_touching_the_files_that_it_name
         assert list(lab.root.glob("holdfast-scratch-*")) == []
         small = lab.root / "small"
         subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=200M", "tmpfs", small], check=True)  # noqa: ASYNC221
-        async with start_restore(lab, "--snapshot", snapshot, "--work-dir", small, "--json") as process:
+        async with start_restore(
+            lab, "--snapshot", snapshot, "--work-dir", small, "--json", user=layout.owner
+        ) as process:
             assert process.stdout is not None
             assert "dsn" in json.loads(await process.stdout.readline())
             (small / "ballast").write_bytes(bytes(shutil.disk_usage(small).free - 40 * 1024**2))
             assert await process.wait() == 2
         assert list(small.iterdir()) == [small / "ballast"]
         (copy / "pg_tblspc/16384").symlink_to(layout.agent_dir)
-        async with start_restore(lab, *arguments) as process:
+        async with start_restore(lab, *arguments, user=layout.owner) as process:
             assert await process.wait() == 2
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -23,6 +22,8 @@ from holdfast.deploy.adoption.restore import describe_plan
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import format_segment_name, parse_segment_number, read_history
+from holdfast.system.account import OsUser
+from holdfast_lab.drill.server_user import build_holdfast_command
 from tests.support.postgres.lab import PASSWORD, Lab
 
 
@@ -110,10 +111,12 @@ def describe(server: Server) -> BackupSource:
 
 
 @asynccontextmanager
-async def start_restore(lab: Lab, *arguments: object) -> AsyncIterator[asyncio.subprocess.Process]:
+async def start_restore(
+    lab: Lab, *arguments: object, user: OsUser | None = None
+) -> AsyncIterator[asyncio.subprocess.Process]:
     """Yield a running ``holdfast restore`` whose standard output is a pipe."""
     environment = {**os.environ, ENVIRONMENT_VARIABLE: str(lab.installation.bin_dir), "TMPDIR": str(lab.root)}
-    command = [sys.executable, "-m", "holdfast.cli", "restore", *map(str, arguments)]
+    command = [*build_holdfast_command(user), "restore", *map(str, arguments)]
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, env=environment)
     try:
         yield process

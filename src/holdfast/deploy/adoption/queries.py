@@ -188,7 +188,7 @@ def create_instance(settings: NodeSettings) -> Instance:
     if major is None:
         raise ConfigurationError(
             f"postgres.data_dir = {str(postgres.data_dir)!r} is not a readable data directory: use the value of "
-            "SHOW data_directory, and run this command as its owner or as root"
+            "SHOW data_directory, and run this command as its owner"
         )
     installation = find_installation(postgres.bin_dir, None, postgres.os_user, major)
     if installation.major != major:

@@ -26,6 +26,7 @@ from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_atomically
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.server_user import build_holdfast_command
 from holdfast_lab.sandbox.etcd_installation import find_etcd
 from holdfast_lab.sandbox.etcd_server import PrivateEtcd
 from holdfast_lab.sandbox.ports import iter_free_ports
@@ -43,6 +44,7 @@ class Hosts:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.user = resolve_os_user(None)
+        self.holdfast = build_holdfast_command(self.user)
         self.installation = find_installation(None, root / "postgresql")
         self.password = secrets.token_hex(12)
         self.free_ports = iter_free_ports(secrets.randbits(32))
@@ -139,7 +141,7 @@ class Hosts:
 
     async def start_command(self, node: str, *arguments: str) -> asyncio.subprocess.Process:
         """Start ``holdfast`` with the node's agent file."""
-        command = (*HOLDFAST, *arguments, "--config", str(self.get_agent_file(node)))
+        command = (*self.holdfast, *arguments, "--config", str(self.get_agent_file(node)))
         process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         self._processes.append(process)
         return process

@@ -190,7 +190,7 @@ class _Scenario:
         self._expect("owners of the agents' state", owners, {hosts.get_agent_file(primary).stat().st_uid})
         self._report("starting the agents")
         for node in NODES:
-            command = (*HOLDFAST, "run", "agent", "--config", hosts.get_agent_file(node))
+            command = (*hosts.holdfast, "run", "agent", "--config", hosts.get_agent_file(node))
             self._agents.append(await hosts.spawn(f"agent-{node}.log", command))
         await self._wait_until_healthy()
         state = await self._cluster.read_cluster_state()
