@@ -20,7 +20,7 @@ import psutil
 import structlog
 from pydantic import Field, TypeAdapter
 
-from holdfast.agent.fencing.firewall import FirewallRules, name_table, replace_table
+from holdfast.agent.fencing.firewall import FirewallRules, build_commands, name_table, replace_table
 from holdfast.core.config.settings import ClusterName, IsolationSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.validation import Section
@@ -30,6 +30,7 @@ from holdfast.core.model.formatting import format_bytes
 from holdfast.health.response.disk_rules import needs_growth, plan_growth
 from holdfast.system import helper_client
 from holdfast.system.commands import run_command
+from holdfast.system.files import write_if_changed
 
 log = structlog.get_logger(__name__)
 
@@ -98,6 +99,10 @@ class Helper:
             )
         table = name_table(settings.cluster, settings.node)
         async with self._firewall_lock:
+            # The unit runs this file when the process has ended, for whatever reason.
+            write_if_changed(
+                helper_client.SOCKET_PATH.with_name("unblock.nft"), f"{build_commands(table, None)}\n", None
+            )
             await replace_table(table, rules, IsolationSettings().command_timeout_s)
 
 
@@ -112,6 +117,7 @@ async def run_helper(read_settings: Callable[[], HelperSettings]) -> None:
 
 async def grow_volume(mount_point: str, ceiling_bytes: int, script: Path) -> None:
     """Enlarge a volume by one step if it needs that. Raises `HostEnvironmentError` and `OSError`."""
+    await asyncio.to_thread(helper_client.require_fixed_path, Path(mount_point))
     mount = {entry.mountpoint: entry for entry in psutil.disk_partitions(all=True)}.get(mount_point)
     if mount is None or mount.fstype not in _FILE_SYSTEMS:
         raise HostEnvironmentError(f"{mount_point} is not a mount point of btrfs, ext4 or XFS")

@@ -75,6 +75,8 @@ def check_privileges(host: Host) -> None:
     search = "find /etc/holdfast-helper /run/holdfast-helper -writable"
     assert host.run(f"cd /; runuser -u postgres -- {search}") == "/run/holdfast-helper/socket\n"
     assert host.run(f"cd /; runuser -u holdfast-proxy -- {search}") == ""
+    assert "n1" in host.run("holdfast status || true")
+    assert "sudo -u postgres" in host.attempt("holdfast check setup --config /etc/holdfast/agent.toml").stderr
 
 
 async def check_hang(cluster: HostCluster, host: Host) -> None:
@@ -85,6 +87,9 @@ async def check_hang(cluster: HostCluster, host: Host) -> None:
     host.run(f"cmp pg_control $(ls -d {DATA_DIR}.snapshots/* | head -n 1)/data/global/pg_control")
     await wait_for_success(host, "nft list table inet holdfast_main_n1 | grep 'dport 5432 reject'")
     await expect_output(cluster, "holdfast status", "nftables")
+    assert "holdfast" not in host.run("systemctl stop holdfast-helper; nft list tables")
+    host.run("systemctl start holdfast-helper")
+    await wait_for_success(host, "nft list table inet holdfast_main_n1")
     host.run("nft delete table ip cut")
     await wait_for_success(host, 'test -z "$(nft list tables)"')
     assert await cluster.wait_until_healthy(TIMEOUT_S)

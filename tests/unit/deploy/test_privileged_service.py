@@ -116,3 +116,29 @@ async def test_stopped_helper_does_not_mark_a_healthy_node_as_isolated(
     assert await agent.rejoin() is None
     assert "nftables failed" in str(await agent.lose_leadership())
     assert "nftables failed" in str(await agent.rejoin())
+
+
+async def test_block_is_renewed_silently_and_ends_with_the_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tables: list[object] = []
+
+    async def replace_table(table: str, rules: object, timeout_s: float) -> None:
+        tables.append(rules)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(helper_client, "SOCKET_PATH", Path("socket"))
+    monkeypatch.setattr(helper_client, "CONFIG_FILE", tmp_path)
+    monkeypatch.setattr("holdfast.deploy.privileged_service.replace_table", replace_table)
+    monkeypatch.setattr("holdfast.agent.fencing.firewall.has_net_admin_capability", lambda: False)
+    monkeypatch.setattr("holdfast.agent.fencing.firewall._find_nft", lambda: "nft")
+    monkeypatch.setattr("holdfast.core.config.timeouts.Timeouts.firewall_renewal_interval_ms", 0)
+    settings = HelperSettings(cluster="main", node="n1", firewall_port=5432)
+    agent = Agent(tmp_path)
+    async with await asyncio.start_unix_server(Helper(lambda: settings).serve, "socket"):
+        await agent.lose_leadership()
+        await agent.lose_leadership()
+    assert len(tables) == 2
+    assert [event.kind for event in agent.event_log.recent] == ["isolation.started"]
+    monkeypatch.setattr(helper_client, "SOCKET_PATH", Path("removed/socket"))
+    assert await agent.rejoin() is None

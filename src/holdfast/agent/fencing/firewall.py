@@ -74,12 +74,12 @@ class Firewall:
 
     def build_rules(self) -> str:
         """Return the ``nft`` commands that replace the table atomically."""
-        return _build_commands(self._table, self._rules)
+        return build_commands(self._table, self._rules)
 
     async def _apply(self, rules: FirewallRules | None) -> None:
         if has_net_admin_capability():
             await replace_table(self._table, rules, self._timeout_s)
-        else:
+        elif rules is not None or not helper_client.is_stopped():
             await helper_client.ask_helper({"firewall": rules.model_dump() if rules else None}, self._timeout_s)
 
 
@@ -92,12 +92,12 @@ async def replace_table(table: str, rules: FirewallRules | None, timeout_s: floa
     program = _find_nft()
     if program is None:
         raise HostEnvironmentError("isolation.nftables: `nft` was not found: install nftables")
-    outcome = await run_command([program, _build_commands(table, rules)], {}, timeout_s, Timeouts.kill_timeout_ms)
+    outcome = await run_command([program, build_commands(table, rules)], {}, timeout_s, Timeouts.kill_timeout_ms)
     if not outcome.ok:
         raise HostEnvironmentError(f"isolation.nftables: nft {outcome.message}")
 
 
-def _build_commands(table: str, rules: FirewallRules | None) -> str:
+def build_commands(table: str, rules: FirewallRules | None) -> str:
     removal = f"add table {table}; delete table {table}"
     if rules is None:
         return removal

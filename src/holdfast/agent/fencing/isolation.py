@@ -83,6 +83,7 @@ class IsolationMethodState:
     min_level: AccessLevel
     active: bool | None = None
     error: str | None = None
+    applied_ms: int = 0
 
 
 class NodeIsolation:
@@ -202,7 +203,9 @@ class NodeIsolation:
 
     def _needs_update(self, entry: IsolationMethodState) -> bool:
         required = self._target_level >= entry.min_level
-        return entry.active is None or entry.active is not required or (required and self._resumed)
+        age_ms = monotonic_ms() - entry.applied_ms
+        is_stale = entry.method is self._firewall and age_ms >= self._timeouts.firewall_renewal_interval_ms
+        return entry.active is not required or (required and (self._resumed or is_stale))
 
     def _has_unsaved_state(self) -> bool:
         return self._target_level > AccessLevel.UNRESTRICTED and self._saved_state != self._build_state()
@@ -229,9 +232,9 @@ class NodeIsolation:
             was_active = entry.active
             if not await self._apply_method(entry, epoch, enable=enable):
                 failed = True
-            elif enable:
+            elif enable and (resumed or not was_active):
                 enabled.append(entry.method.name)
-            elif was_active:
+            elif was_active and not enable:
                 disabled.append(entry.method.name)
         if enabled:
             self._since_ms = self._since_ms or monotonic_ms()
@@ -275,6 +278,7 @@ class NodeIsolation:
                 )
             return False
         entry.active = enable
+        entry.applied_ms = monotonic_ms()
         entry.error = None
         return True
 

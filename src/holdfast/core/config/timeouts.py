@@ -443,6 +443,8 @@ class Timeouts(Section):
     """Interval between checks for a pending restart that was caused outside Holdfast."""
     response_interval_ms: ClassVar[int] = 2000
     """Interval at which an agent checks free space, memory and lag for the first response."""
+    firewall_renewal_interval_ms: ClassVar[int] = 10_000
+    """Interval at which an isolated node installs its table again, since a restart of holdfast-helper removes it."""
     volume_retry_interval_ms: ClassVar[int] = 60_000
     """Interval between attempts to grow a volume, or to remove a snapshot."""
     grow_timeout_ms: ClassVar[int] = 600_000
