@@ -21,8 +21,9 @@ PORT = "select port from server_port"
 
 @pytest.fixture(autouse=True)
 def port_view(trio: ThreeNodeCluster) -> None:
-    """Hide the function in a view, because a statement that calls it is not routed to a standby."""
-    trio.run("create or replace view server_port as select inet_server_port() port; grant all on server_port to public")
+    """Hide the function behind a view and a false declaration, without which no standby would receive the read."""
+    trio.run("create or replace function get_port() returns int immutable return inet_server_port()")
+    trio.run("create or replace view server_port as select get_port() port; grant all on server_port to public")
 
 
 async def set_share(trio: ThreeNodeCluster, percent: int, *, is_changed: bool = False) -> None:

@@ -21,7 +21,7 @@ from tests.integration.proxy.test_transaction_replay import WAITING_SESSIONS, Co
 from tests.support.proxy.cluster import Cluster, Pair, until
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import PASSWORD, Server
-from tests.support.proxy.standby_reads import AUTO, both_pool_modes, wait_for_standby_read
+from tests.support.proxy.standby_reads import AUTO, CREATE_IS_STANDBY, both_pool_modes, wait_for_standby_read
 
 pytestmark = pytest.mark.live
 
@@ -134,8 +134,10 @@ async def test_outside_effect_happens_once_unless_the_operator_declares_it_safe(
 async def test_outside_effect_of_a_routed_read_happens_once(pair: Pair, scratch: Server, pooling: str) -> None:
     await enable_replay(pair, pooling)
     await asyncio.to_thread(create_outside_effects, pair.n1, scratch)
-    views = """create view failing as select 1 / (ok <> pg_is_in_recovery())::int from foreign_view;
-        create view sleeping as select pg_sleep(60 * (ok = pg_is_in_recovery())::int)::text from compiled_view;
+    # Only false declarations let such reads reach a standby.
+    views = f"""{CREATE_IS_STANDBY}; alter function compiled immutable;
+        create view failing as select 1 / (ok <> is_standby())::int from compiled_view;
+        create view sleeping as select pg_sleep(60 * (ok = is_standby())::int)::text from compiled_view;
         grant select on failing, sleeping to app"""
     pair.n1.query(views, "app")
     await until(lambda: pair.n2.query("select to_regclass('failing') is not null", "app") == [(True,)])
@@ -149,7 +151,7 @@ async def test_outside_effect_of_a_routed_read_happens_once(pair: Pair, scratch:
 
     async with asyncio.timeout(60), await pair.cluster.connect(options=AUTO) as connection:
         with pytest.raises(psycopg.errors.DivisionByZero):
-            await repeat_until_error(connection, "failing", "foreign_view")
+            await repeat_until_error(connection, "failing", "compiled_view")
         reading = asyncio.create_task(repeat_until_error(connection, "sleeping", "compiled_view"))
         await until(lambda: bool(pair.n2.query("select 1 from pg_stat_activity where wait_event = 'PgSleep'")))
         await asyncio.to_thread(pair.n2.kill)

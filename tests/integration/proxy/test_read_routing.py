@@ -19,6 +19,7 @@ from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.servers import USER, Server
 from tests.support.proxy.standby_reads import (
     AUTO,
+    CREATE_IS_STANDBY,
     both_pool_modes,
     get_replica,
     pair,
@@ -32,6 +33,7 @@ pytestmark = pytest.mark.live
 
 
 __all__ = ["pair"]
+PRIMARY_ONLY = f"{CREATE_IS_STANDBY}; create view primary_only as select 3 / (not is_standby())::int as a"
 SERVER_PORT = "select inet_server_port()"
 
 
@@ -143,7 +145,7 @@ async def test_canceled_read_does_not_report_the_standbys_error(pair: Pair, monk
 
     monkeypatch.setattr(Session, "_track_response", cancel_first)
     async with await pair.cluster.connect(options=AUTO) as reader:
-        await reader.execute("create view primary_only as select 1 / (not pg_is_in_recovery())::int")
+        await reader.execute(PRIMARY_ONLY)
         await wait_for_standby_read(pair, reader)
         with pytest.raises(psycopg.errors.QueryCanceled):
             await read_on_standby(pair, reader, "select * from primary_only")
@@ -196,13 +198,13 @@ async def test_read_that_fails_on_standby_is_retried_on_primary(pair: Pair) -> N
     """The client sees no error, and the statement is not sent to a standby again immediately."""
     counters = pair.proxy.replicas.counters
     async with await pair.cluster.connect(options=AUTO) as connection:
-        await connection.execute("create unlogged table passing as select 3 as a")
+        await connection.execute(PRIMARY_ONLY)
         await connection.execute("create sequence counted")
         await connection.execute("create view hidden as select nextval('counted') as a")
         await wait_for_standby_read(pair, connection)
-        assert await read_with_fallback(pair, connection, "select a from passing") == 3
+        assert await read_with_fallback(pair, connection, "select a from primary_only") == 3
         retries = counters.retried_on_primary
-        assert await read_and_locate(pair, connection, "select a from passing") == (3, False)
+        assert await read_and_locate(pair, connection, "select a from primary_only") == (3, False)
         assert counters.retried_on_primary == retries
         first = await read_with_fallback(pair, connection, "select a from hidden")
         retries = counters.retried_on_primary
@@ -214,11 +216,11 @@ async def test_read_that_fails_on_standby_is_retried_on_primary(pair: Pair) -> N
 
 
 async def test_session_reads_writes_made_through_view(pair: Pair) -> None:
-    """The view runs once after failing on the standby before its write, and once directly on the primary."""
+    """The view runs once after the standby's catalog has ruled it out, and once directly on the primary."""
     async with await pair.cluster.connect(options=AUTO) as connection:
         await connection.execute("create table audit (a int)")
-        await connection.execute("create unlogged table passing as select 3 as a")
-        for name, body in (("plain", ""), ("failing", "perform a from passing; ")):
+        await connection.execute(PRIMARY_ONLY)
+        for name, body in (("plain", ""), ("failing", "perform a from primary_only; ")):
             await connection.execute(
                 f"create function {name}_noting() returns int language plpgsql as "
                 f"$$ begin {body} insert into audit values (1); return 1; end $$".encode()
@@ -490,10 +492,13 @@ async def test_read_only_functions_are_immutable_or_stable(pair: Pair) -> None:
 
 async def test_settings_applied_before_failed_read_do_not_leak(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as one, await pair.cluster.connect(options=AUTO) as two:
-        await one.execute("create unlogged table passing as select date '2030-02-01' as day")
+        await one.execute(PRIMARY_ONLY)
         await one.execute("set datestyle = 'German'")
         for connection, expected in ((one, "01.02.2030"), (two, "2030-02-01")):
             assert await read_on_standby(pair, connection, "select date '2030-02-01'::text") == expected
-        assert await read_with_fallback(pair, one, "select day::text from passing") == "01.02.2030"
+        assert (
+            await read_with_fallback(pair, one, "select (date '2030-01-29' + a)::text from primary_only")
+            == "01.02.2030"
+        )
         for connection, expected in ((two, "2030-02-01"), (one, "01.02.2030"), (two, "2030-02-01")):
             assert await read_on_standby(pair, connection, "select date '2030-02-01'::text") == expected

@@ -21,6 +21,7 @@ from holdfast.proxy.session.session import Session
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import Server
+from tests.support.proxy.standby_reads import CREATE_IS_STANDBY
 
 pytestmark = pytest.mark.live
 
@@ -459,7 +460,7 @@ async def test_late_discovery_verifies_idle_session(
 
 async def test_stateful_view_is_not_read_on_shared_standby_connection(pair: Pair, connect: Connect) -> None:
     client = await connect(options="-c holdfast.route=auto")
-    install(pair.n1, "create view v as select pg_is_in_recovery()")
+    install(pair.n1, f"{CREATE_IS_STANDBY}; create view v as select is_standby()")
 
     async def is_on_standby() -> bool:
         cursor = await client.execute("table v", prepare=False)
@@ -467,7 +468,7 @@ async def test_stateful_view_is_not_read_on_shared_standby_connection(pair: Pair
 
     await wait_for_replay(pair)
     await until(is_on_standby)
-    install(pair.n1, f"create view v as select pg_is_in_recovery(), {SET}")
+    install(pair.n1, f"{CREATE_IS_STANDBY}; create view v as select is_standby(), {SET}")
     await wait_for_replay(pair)
     assert not await is_on_standby()
     assert await fetch(client, TENANT) == "a"

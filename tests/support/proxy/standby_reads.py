@@ -25,6 +25,8 @@ from tests.support.proxy.fake_backend import Backend, Sink
 from tests.support.proxy.session_harness import SessionHarness
 
 AUTO = "-c holdfast.route=auto"
+CREATE_IS_STANDBY = "create function is_standby() returns bool immutable return pg_is_in_recovery()"
+"""Because of the false declaration, a view that calls this function is routed although it depends on its server."""
 _SETTLE_ITERATIONS = 12
 both_pool_modes = pytest.mark.parametrize("pooling", ["session", "transaction"])
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]

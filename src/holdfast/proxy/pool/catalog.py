@@ -5,6 +5,9 @@ were created since the last check. The periodic check also *sweeps* a fixed numb
 OIDs. The cost of a check therefore does not depend on the size of the schema.
 
 A check reads nothing if the agent's `CatalogVersion` shows that it would find nothing.
+
+Read routing must know the objects of a transaction before it knows the statements. On a standby, the periodic check and
+one without statements therefore also scan the catalog for changed rows.
 """
 
 from __future__ import annotations
@@ -59,10 +62,16 @@ _ABSENT: Final = _Version()
 class CatalogCache(CatalogCheckSchedule):
     """The `Hazards` of one database, read through the server connections of its sessions."""
 
-    def __init__(self, database: str, connections: Iterable[ServerConnection] = ()) -> None:
+    def __init__(
+        self, database: str, connections: Iterable[ServerConnection] = (), *, is_for_routing: bool = False
+    ) -> None:
         super().__init__(ProxyTimeouts.catalog_check_interval_ms / 1000)
         self._database = database
         self._connections = connections
+        self.is_for_routing = is_for_routing
+        self._horizon = b""  # the changes of all earlier transaction IDs have been read
+        self.is_outdated = False
+        """True from the start of a periodic check that is late, as after an idle time, until one has succeeded."""
         self._standby_connections: WeakSet[ServerConnection] = WeakSet()
         self._builder = HazardsBuilder()
         self._versions: dict[bytes, _Version] = {}
@@ -84,6 +93,11 @@ class CatalogCache(CatalogCheckSchedule):
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
 
+    @property
+    def is_loaded(self) -> bool:
+        """True once the whole catalog has been read."""
+        return self._is_loaded
+
     def require_definitions(self) -> None:
         """Read the catalog even without stateful code, for the objects that depend on sequences or on the primary."""
         self._needs_definitions = True
@@ -102,6 +116,7 @@ class CatalogCache(CatalogCheckSchedule):
         began_s = time.monotonic()
         is_periodic = began_s >= self.due_s and not self._is_loading
         samples = self.samples.copy() if is_periodic else {}
+        self.is_outdated |= is_periodic and began_s >= self.due_s + self.interval_s
         self.charge(began_s)
         self._schedule_last_check()
         if not (self._is_loaded or self._is_stateless):
@@ -122,6 +137,7 @@ class CatalogCache(CatalogCheckSchedule):
             return self._fail(error)
         if is_periodic:
             self._checked_s = max(self._checked_s, began_s)
+            self.is_outdated = False
             self.forget_infrequent(samples)
         return True
 
@@ -174,7 +190,7 @@ class CatalogCache(CatalogCheckSchedule):
         checked: set[bytes] = set()
         while names:
             change_count = self._change_count
-            error = yield from self._read(server, names, is_periodic and not checked)
+            error = yield from self._read(server, names, is_periodic and not checked, finds_changes=not texts)
             if error is not None or change_count == self._change_count:
                 return error
             checked |= names
@@ -182,7 +198,13 @@ class CatalogCache(CatalogCheckSchedule):
         return None
 
     def _read(
-        self, server: ServerConnection | None, names: set[bytes], is_periodic: bool, *, is_complete: bool = False
+        self,
+        server: ServerConnection | None,
+        names: set[bytes],
+        is_periodic: bool,
+        *,
+        is_complete: bool = False,
+        finds_changes: bool = False,
     ) -> _Steps:
         """Update ``names`` and the new objects, or all objects. One session at a time loads the catalog."""
         began_s = time.monotonic()
@@ -191,13 +213,17 @@ class CatalogCache(CatalogCheckSchedule):
         if is_complete:
             newest_oid = LAST_BUILTIN_OID
         sweep_size = SWEEP_SIZE if is_periodic and self._is_loaded else 0
+        horizon = self._horizon if is_periodic or finds_changes else b""
         self._is_loading |= is_load
         try:
             rows = yield from inspection.fetch_rows(
-                build_versions_query(names, newest_oid, self._swept_oid, sweep_size)
+                build_versions_query(
+                    names, newest_oid, self._swept_oid, sweep_size, is_for_routing=self.is_for_routing, horizon=horizon
+                )
             )
             if isinstance(rows, m.ErrorReport):
                 return rows
+            next_horizon = rows.pop(0)[0] if self.is_for_routing else b""
             (message_level,), *found, (_, token_support, created_oid, swept_oid) = rows
             if token_support == b"false":
                 self._disable_tokens()
@@ -212,6 +238,8 @@ class CatalogCache(CatalogCheckSchedule):
         if error is not None:
             return error
         self._is_loaded |= is_load
+        if horizon or is_load:
+            self._horizon = next_horizon
         self._newest_oid = max(self._newest_oid, int(created_oid or 0))
         if not (is_load or is_complete):
             self._charge_excess(sum(int(count) for name, count, *_ in found if name and name in names), is_periodic)
@@ -229,7 +257,7 @@ class CatalogCache(CatalogCheckSchedule):
         definitions: dict[bytes, list[Definition]] = {name: [] for name in changed if changed[name].definitions}
         if definitions:
             # Rows are analyzed as they arrive, so that a large catalog does not stall the proxy.
-            query = build_definitions_query(definitions)
+            query = build_definitions_query(definitions, is_for_routing=self.is_for_routing)
             error = yield from inspection.run_request(query, lambda row: definitions[row[0]].append(Definition(*row)))
             if error is not None:
                 return error

@@ -85,11 +85,11 @@ class DatabaseRegistry:
     def is_known(self, name: str) -> bool:
         return name in self._by_name and self._by_name[name].is_known
 
-    def get_catalog(self, name: str, source: str) -> CatalogCache:
+    def get_catalog(self, name: str, source: str, *, is_for_routing: bool = False) -> CatalogCache:
         """Return a database's catalog as seen from ``source``, a port or a standby: standbys may lag."""
         catalogs = self.get(name).catalogs
         if source not in catalogs:
-            catalogs[source] = CatalogCache(name, self.connections)
+            catalogs[source] = CatalogCache(name, self.connections, is_for_routing=is_for_routing)
             catalogs[source].on_hazards_added = lambda: self.on_hazards_added(name)
         return catalogs[source]
 
@@ -123,7 +123,7 @@ class DatabaseRegistry:
             self.get(database.name).is_paused = database.is_paused
             self.get(database.name).is_disabled = database.is_disabled
             for source, catalog in database.catalogs.items():
-                self.get_catalog(database.name, source).inherit(catalog)
+                self.get_catalog(database.name, source, is_for_routing=catalog.is_for_routing).inherit(catalog)
 
     def accepts_logins(self, name: str) -> bool:
         database = self._by_name.get(name)

@@ -11,6 +11,7 @@ from typing import Final
 
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
 from holdfast.proxy.protocol.inspection import build_statement, build_transaction
+from holdfast.proxy.protocol.server_dependence import DEPENDENCE_SQL, FUNCTIONS_RATED_BY_TEXT
 
 LAST_BUILTIN_OID: Final = 16383
 """Objects created after initdb have higher OIDs (FirstNormalObjectId)."""
@@ -39,29 +40,39 @@ _SHOW_MESSAGE_LEVEL: Final = b"".join(
 _VERSIONS_SQL: Final = f"""
 WITH objects (oid, name) AS NOT MATERIALIZED (
   SELECT oid, proname FROM pg_proc
-  UNION ALL SELECT oid, CASE WHEN relkind NOT IN ('i', 'I', 't', 'S') THEN relname END FROM pg_class
+  UNION ALL SELECT oid, CASE WHEN relkind NOT IN (%(ignored_kinds)s) THEN relname END FROM pg_class
   UNION ALL SELECT oid, CASE WHEN typtype IN ('d', 'r', 'm') THEN typname END FROM pg_type
 ), created AS (SELECT * FROM objects WHERE oid > $2::oid
-), swept AS (%s
-), asked AS (SELECT $1::name[] || ARRAY(SELECT name FROM created UNION ALL SELECT name FROM swept))
+), swept AS (%(sweep)s
+), asked AS (SELECT $1::name[] || ARRAY(SELECT name FROM created UNION ALL SELECT name FROM swept%(changed)s))
 SELECT name::text, count(*)::text, sum(oid::int8)::text, sum(hashtext(version))::text FROM (
   SELECT proname, oid, concat(xmin, ctid) FROM pg_proc WHERE proname = ANY ((TABLE asked)::name[])
-  UNION ALL SELECT relname, oid, nullif(concat(relpersistence = 'u' OR relkind = 'f',
+  UNION ALL SELECT relname, oid, nullif(concat(relpersistence = 'u' OR relkind IN ('f', 'S'),
       (SELECT sum(hashtext(concat(d.xmin, d.ctid))) FROM pg_depend d
         WHERE refclassid = c.tableoid AND refobjid = c.oid AND (deptype <> 'i' OR classid = 'pg_rewrite'::regclass)),
       (SELECT sum(refobjid::int8) FROM pg_depend
         WHERE classid = c.tableoid AND objid = c.oid AND refclassid <> 'pg_namespace'::regclass)), 'f')
-    FROM pg_class c WHERE relname = ANY ((TABLE asked)::name[]) AND relkind NOT IN ('i', 'I', 't', 'S')
+    FROM pg_class c WHERE relname = ANY ((TABLE asked)::name[]) AND relkind NOT IN (%(ignored_kinds)s)
   UNION ALL SELECT typname, oid, concat(xmin, ARRAY(SELECT oid FROM pg_constraint WHERE contypid = t.oid))
     FROM pg_type t WHERE typname = ANY ((TABLE asked)::name[]) AND typtype IN ('d', 'r', 'm')
   UNION ALL SELECT '', oid, xmin::text FROM pg_operator WHERE oid >= 16384
   UNION ALL SELECT '', oid, xmin::text FROM pg_cast WHERE oid >= 16384
-  UNION ALL SELECT '', oid, xmin::text FROM pg_event_trigger WHERE oid >= 16384
+  UNION ALL SELECT '', oid, xmin::text FROM pg_event_trigger WHERE oid >= 16384%(builtin_version)s
 ) AS versions (name, oid, version) WHERE oid::int8 >= 16384 GROUP BY name
 UNION ALL SELECT '', ({TOKEN_SUPPORT_SQL})::text, (SELECT max(oid) FROM created)::text,
   (SELECT max(oid) FROM swept HAVING count(*) = $4::int)::text"""
 _SWEEP_SQL: Final = "SELECT * FROM objects WHERE oid > $3::oid ORDER BY oid LIMIT $4::int"
 _NO_SWEEP_SQL: Final = "SELECT $3::oid AS oid, NULL::name AS name WHERE false"
+_CHANGED_SQL: Final = """
+  UNION ALL SELECT name FROM objects WHERE oid = ANY (ARRAY(SELECT oid FROM (
+    SELECT oid, xmin FROM pg_proc WHERE oid >= 16384
+    UNION ALL SELECT oid, xmin FROM pg_class WHERE oid >= 16384
+    UNION ALL SELECT ev_class, xmin FROM pg_rewrite WHERE oid >= 16384
+    UNION ALL SELECT polrelid, xmin FROM pg_policy WHERE oid >= 16384
+    UNION ALL SELECT inhparent, xmin FROM pg_inherits WHERE inhrelid >= 16384
+    UNION ALL SELECT contypid, xmin FROM pg_constraint WHERE contypid >= 16384
+  ) AS parts WHERE age(xmin) BETWEEN 0 AND age($5::xid)))"""
+_SHOW_HORIZON: Final = build_statement("SELECT pg_snapshot_xmin(pg_current_snapshot())::xid::text")
 
 # pg_depend has no entries for built-in functions, so stored expressions are searched for their OIDs. Only those
 # that match are deparsed, because deparsing locks the relations. C functions have no source: those named like
@@ -73,11 +84,11 @@ WITH builtin AS (
     pg_try_advisory_lock, pg_try_advisory_lock_shared, pg_advisory_xact_lock, pg_advisory_xact_lock_shared,
     pg_try_advisory_xact_lock, pg_try_advisory_xact_lock_shared, pg_advisory_unlock, pg_advisory_unlock_shared,
     pg_advisory_unlock_all, query_to_xml, table_to_xml, schema_to_xml, database_to_xml, query_to_xml_and_xmlschema,
-    table_to_xml_and_xmlschema, schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema}')
+    table_to_xml_and_xmlschema, schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema%(functions)s}')
 ), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
 ), relations AS (
   SELECT tableoid AS class, oid, relname, relkind, relpersistence FROM pg_class
-  WHERE relname = ANY ($1::name[]) AND oid::int8 >= 16384 AND relkind NOT IN ('i', 'I', 't', 'S')
+  WHERE relname = ANY ($1::name[]) AND oid::int8 >= 16384 AND relkind NOT IN (%(ignored_kinds)s)
 ), objects (name, key, class, oid, body) AS (
   SELECT proname, proname || '(', tableoid, oid, concat_ws(';',
       CASE (SELECT lanname FROM pg_language l WHERE l.oid = prolang)
@@ -95,7 +106,7 @@ WITH builtin AS (
     UNION ALL SELECT '=', c.class, indexrelid, NULL FROM pg_index WHERE indrelid = c.oid
     UNION ALL SELECT CASE ev_type WHEN '1' THEN '' ELSE '=' END, tableoid, oid,
         CASE WHEN ev_action::text || ev_qual::text ~ (TABLE pattern) THEN pg_get_ruledef(oid) END
-      FROM pg_rewrite WHERE ev_class = c.oid
+      FROM pg_rewrite WHERE ev_class = c.oid%(rule_condition)s
     UNION ALL SELECT '=', 0, 0, 'update pg_settings' FROM pg_rewrite
       WHERE ev_class = c.oid AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
     UNION ALL SELECT '=', tableoid, oid,
@@ -126,7 +137,7 @@ WITH builtin AS (
       WHEN 'pg_proc'::regclass THEN (SELECT proname || '(' FROM pg_proc WHERE oid = refobjid)
       WHEN 'pg_operator'::regclass THEN (SELECT ' ' || oprname FROM pg_operator WHERE oid = refobjid)
       WHEN 'pg_class'::regclass THEN (
-        SELECT relname::text FROM pg_class WHERE oid = refobjid AND relkind NOT IN ('i', 'I', 't', 'S'))
+        SELECT relname::text FROM pg_class WHERE oid = refobjid AND relkind NOT IN (%(ignored_kinds)s))
       WHEN 'pg_type'::regclass THEN (
         SELECT coalesce((SELECT typname FROM pg_type WHERE oid = t.typelem AND typarray = t.oid), typname)::text
         FROM pg_type t WHERE oid = refobjid) END AS used
@@ -146,29 +157,54 @@ UNION ALL SELECT relname, relname || '=', (SELECT relname || '=' FROM pg_class W
     SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid
     UNION ALL SELECT tgconstrrelid FROM pg_trigger
       WHERE tgrelid = c.oid AND tgfoid IN (1646, 1647, 1650, 1651, 1652, 1653)
-  ) AS cascades (child)"""
+  ) AS cascades (child)%(dependence)s"""
+
+_ROUTING_PARTS: Final = {
+    "ignored_kinds": "'i', 'I', 't'",
+    "builtin_version": " UNION ALL SELECT '', 16384, 'built-in'",
+    "functions": f", {FUNCTIONS_RATED_BY_TEXT}",
+    "rule_condition": " AND relkind <> 'm'",  # only REFRESH runs the query of a materialized view
+    "dependence": DEPENDENCE_SQL,
+}
+"""The variable parts of both queries, for a standby that receives routed reads."""
+_DEFAULT_PARTS: Final = dict.fromkeys(_ROUTING_PARTS, "") | {"ignored_kinds": "'i', 'I', 't', 'S'"}
 
 
-def build_versions_query(names: Iterable[bytes], newest_oid: int, swept_oid: int, sweep_size: int) -> bytes:
+def build_versions_query(
+    names: Iterable[bytes],
+    newest_oid: int,
+    swept_oid: int,
+    sweep_size: int,
+    *,
+    is_for_routing: bool = False,
+    horizon: bytes = b"",
+) -> bytes:
     """Return the messages that read the versions of ``names``, and of further names that are selected by OID.
 
-    These are all objects after ``newest_oid``, and ``sweep_size`` objects after ``swept_oid``. The rows are:
+    These are all objects after ``newest_oid``, and ``sweep_size`` objects after ``swept_oid``. A ``horizon`` adds
+    those that this transaction ID or a later one has changed. The rows are:
 
+    - With ``is_for_routing``, before all others, the ``horizon`` for a later query.
     - First the default of ``client_min_messages``, which a configuration reload changes without notice.
     - For each name that exists: the name, its number of objects, a checksum of their OIDs, and a checksum of their
       definitions, which is empty if there is nothing to read.
     - Last an empty value, `TOKEN_SUPPORT_SQL`, the newest OID if it is higher, and the last OID of the sweep
       unless it is complete.
     """
-    sql = _VERSIONS_SQL % (_SWEEP_SQL if sweep_size else _NO_SWEEP_SQL)
-    numbers = (b"%d" % number for number in (newest_oid, swept_oid, sweep_size))
+    parts = _ROUTING_PARTS if is_for_routing else _DEFAULT_PARTS
+    selection = {"sweep": _SWEEP_SQL if sweep_size else _NO_SWEEP_SQL, "changed": _CHANGED_SQL if horizon else ""}
+    sql = _VERSIONS_SQL % (parts | selection)
+    numbers = [b"%d" % number for number in (newest_oid, swept_oid, sweep_size)]
+    if horizon:
+        numbers.append(horizon)
     statement = build_statement(sql, _build_array(names), *numbers)
-    return build_transaction(CATALOG_SETTINGS, _SHOW_MESSAGE_LEVEL, statement)
+    return build_transaction(CATALOG_SETTINGS, _SHOW_HORIZON if is_for_routing else b"", _SHOW_MESSAGE_LEVEL, statement)
 
 
-def build_definitions_query(names: Iterable[bytes]) -> bytes:
+def build_definitions_query(names: Iterable[bytes], *, is_for_routing: bool = False) -> bytes:
     """Return the messages that read the definitions of ``names``. Each row has the arguments of a `Definition`."""
-    return build_transaction(CATALOG_SETTINGS, build_statement(_DEFINITIONS_SQL, _build_array(names)))
+    sql = _DEFINITIONS_SQL % (_ROUTING_PARTS if is_for_routing else _DEFAULT_PARTS)
+    return build_transaction(CATALOG_SETTINGS, build_statement(sql, _build_array(names)))
 
 
 def _build_array(names: Iterable[bytes]) -> bytes:

@@ -21,6 +21,7 @@ from holdfast.core.sql.script import analyze
 from holdfast.proxy.protocol.catalog_queries import CATALOG_SETTINGS
 from holdfast.proxy.protocol.inspection import InspectionRow, build_statement, build_transaction
 from holdfast.proxy.protocol.prerequisites import runs_no_user_code
+from holdfast.proxy.protocol.server_dependence import LOCAL_EXTENSIONS
 
 
 class Effect(IntEnum):
@@ -70,13 +71,8 @@ _VOLATILE_BUILTINS: Final = {
 }
 _EXCLUDED_STABLE: Final = re.compile(rb"_to_xml|^(txid_current|pg_current_xact_id)(_if_assigned)?$")
 """The first kind reads relations that no word names. A transaction ID can match by chance, but in another epoch."""
-_LOCAL_EXTENSIONS: Final = (
-    "bloom, btree_gin, btree_gist, citext, cube, dict_int, dict_xsyn, earthdistance, fuzzystrmatch, hstore, intarray, "
-    "isn, ltree, moddatetime, pg_trgm, pgcrypto, postgis, seg, unaccent, uuid-ossp, vector"
-)
-"""Extensions whose compiled functions only compute values."""
 _EXCLUDED_COMPILED: Final = "checkauthtrigger, gettransactionid, st_fromflatgeobuftotable"
-"""The exceptions, all from PostGIS. They check a lock, return the transaction ID, and create a table."""
+"""The exceptions in `LOCAL_EXTENSIONS`, all from PostGIS. They use a lock, the transaction ID, and DDL."""
 
 # pg_depend omits built-in functions, so stored expressions are searched for OIDs. Nothing here locks a user's relation.
 _OBJECTS_SQL: Final = f"""
@@ -134,7 +130,7 @@ UNION ALL SELECT key, 'effect', CASE
       OR prolang = 12 AND prosrc ~ '^(multi)?range_constructor[0-3]$'
       OR prolang IN (12, 13) AND (SELECT extname FROM pg_extension e WHERE e.oid = (
         SELECT refobjid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = routines.oid AND deptype = 'e'
-      )) = ANY ('{{{_LOCAL_EXTENSIONS}}}') AND proname <> ALL ('{{{_EXCLUDED_COMPILED}}}')
+      )) = ANY ('{{{LOCAL_EXTENSIONS}}}') AND proname <> ALL ('{{{_EXCLUDED_COMPILED}}}')
     THEN CASE WHEN provolatile = 'v' AND 'internal'::regtype::oid <> ALL (proargtypes) THEN 'WRITES' ELSE 'READS' END
     ELSE 'UNKNOWN' END
   FROM routines WHERE oid >= 16384"""

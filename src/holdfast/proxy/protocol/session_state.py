@@ -110,6 +110,7 @@ class SessionState(SessionStateBase):
         "_script",
         "_syntax_changes",
         "channels",
+        "ddl_count",
         "has_run_ddl",
         "proxy_settings",
         "substituted",
@@ -123,6 +124,8 @@ class SessionState(SessionStateBase):
         """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
         self.channels: tuple[bytes, ...] = ()
         """The channels of LISTEN as the server reported them, in the database encoding; empty after a change."""
+        self.ddl_count = 0
+        """The number of finished transactions that have run DDL."""
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
         self._outdated: frozenset[bytes] = EMPTY_SET
@@ -168,6 +171,7 @@ class SessionState(SessionStateBase):
 
     def take_has_run_ddl(self) -> bool:
         has_run_ddl = self.has_run_ddl
+        self.ddl_count += has_run_ddl
         self.has_run_ddl = False
         return has_run_ddl
 

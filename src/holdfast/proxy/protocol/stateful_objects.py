@@ -21,6 +21,7 @@ from holdfast.core.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.core.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
 from holdfast.core.sql.read_only_transactions import rate_code
 from holdfast.core.sql.script import analyze, extract_code, has_body, strip_comments
+from holdfast.proxy.protocol.server_dependence import NEED_BY_MARK, SERVER_IDENTITY_KEYS
 
 
 class StateChangeRisk(IntEnum):
@@ -372,7 +373,9 @@ class Definition:
         self.ratings: dict[_Effect, StateChangeRisk] = {}
         self.settings: tuple[bytes, ...] = ()
         self.has_handler = False
-        if source:
+        if source in NEED_BY_MARK:
+            self.ratings[_Effect.PRIMARY_ONLY] = StateChangeRisk(NEED_BY_MARK[source])
+        elif source:
             self._analyze(_strip_comments(source))
 
     def _analyze(self, body: bytes) -> None:
@@ -474,11 +477,18 @@ class HazardsBuilder:
             self._propagate(_Effect.STATE),
             (setting for source in self._sources for setting in source.settings),
             warning_suppressors=self._build_subset(_Effect.HIDES_WARNINGS),
-            primary_only=self._build_subset(_Effect.PRIMARY_ONLY),
+            primary_only=self._build_primary_only(),
             untracked=self._build_subset(_Effect.UNTRACKED),
             sequence_readers=Hazards(readers) if readers else None,
             sequence_error_handlers=Hazards(self._add_dependents(handlers)) if handlers else None,
         )
+
+    def _build_primary_only(self) -> Hazards | None:
+        """Omit what only a write runs, such as triggers: it fails on any server, and COPY TO would count as one."""
+        needs = self._propagate(_Effect.PRIMARY_ONLY)
+        written = {key for key in needs if key.endswith(b"=") and not key.startswith(b" ")}
+        keys = needs.keys() - written - SERVER_IDENTITY_KEYS
+        return Hazards({key: needs[key] for key in keys}) if keys else None
 
     def _build_subset(self, effect: _Effect) -> Hazards | None:
         risks = self._propagate(effect)

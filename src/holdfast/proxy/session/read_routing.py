@@ -22,8 +22,9 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
-from holdfast.core.sql.read_only_transactions import PrimaryNeed
+from holdfast.core.sql.read_only_transactions import rate_statements
 from holdfast.core.sql.readonly import is_read_only
+from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
@@ -88,6 +89,8 @@ class ReadRouter:
         """The time when that response was complete, until a WAL position that covers it is known."""
         self._written_position: EpochLsn | None = None
         """A WAL position that covers all of the session's writes."""
+        self._ddl_counts: dict[CatalogCache, int] = {}
+        """The session's `SessionState.ddl_count` when it last checked each standby's catalog."""
         self.transaction = ReadOnlyTransaction(session, self)
 
     def route(self, data: bytes) -> RoutedWork | Wait | None:
@@ -271,7 +274,9 @@ class ReadRouter:
         databases = self._session.endpoint.databases
         for replica in standbys:
             if (server := replica.pools.acquire(self._key, self._application_name)) is not None:
-                catalog = databases.get_catalog(self._key.database, f"standby {replica.target.node}")
+                catalog = databases.get_catalog(
+                    self._key.database, f"standby {replica.target.node}", is_for_routing=True
+                )
                 return RoutedWork(replica, replica.pools.get_pool(self._key), server, catalog, text)
         return None
 
@@ -290,7 +295,7 @@ class ReadRouter:
             self._count_on_primary(readable, caught_up)
             return None
         settings_steps = self._session.state.build_settings_diff(read.server.backend_state, self._application_name)
-        if settings_steps or _is_catalog_due(read):
+        if settings_steps or self._lacks_own_ddl(read.catalog) or _is_catalog_due(read):
             read.give_back()  # a wait that is canceled before it starts could not release the connection
             return Wait(partial(self._acquire_for_read, caught_up, text))
         return self._accept(read)
@@ -445,7 +450,7 @@ class ReadRouter:
             with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
                 async with asyncio.timeout(ProxyTimeouts.session_restore_timeout_ms / 1000):
                     await self._apply_settings(work)
-                    is_prepared = await _refresh_catalog(work)
+                    is_prepared = await self._refresh_catalog(work)
         finally:
             if not is_prepared:
                 work.server.close()
@@ -454,6 +459,30 @@ class ReadRouter:
             return self._accept(work)
         self._replicas.counters.retried_on_primary += 1
         return None
+
+    def _lacks_own_ddl(self, catalog: CatalogCache) -> bool:
+        return self._ddl_counts.get(catalog, 0) != self._session.state.ddl_count
+
+    async def _refresh_catalog(self, work: RoutedWork) -> bool:
+        """Read the standby's catalog if due. Return False if the objects that the work can use remain unknown."""
+        catalog = work.catalog
+        lacks_own_ddl = self._lacks_own_ddl(catalog)
+        if not (lacks_own_ddl or self.needs_current_data or _is_catalog_due(work)):
+            return True
+        texts = [work.text] if work.text and not lacks_own_ddl else []
+        was_loaded = catalog.is_loaded
+        is_current = False
+
+        def refresh() -> InspectionSteps:
+            nonlocal is_current
+            is_current = yield from catalog.refresh(texts=texts)
+            if is_current and not (texts or was_loaded):  # another session's load may be incomplete, or older
+                is_current = catalog.is_loaded and (yield from catalog.refresh())
+
+        await work.server.inspect(refresh())
+        if is_current and lacks_own_ddl:
+            self._ddl_counts[catalog] = self._session.state.ddl_count
+        return is_current
 
     async def _apply_settings(self, work: RoutedWork) -> None:
         state = self._session.state
@@ -473,6 +502,8 @@ class ReadRouter:
         server = work.server
         is_usable = server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
         needs_primary = bool(work.text) and _needs_primary(work.catalog.hazards, work.text)
+        if needs_primary:
+            self._eligibility_cache.record_failure(work.text, _NOT_SUPPORTED)
         if is_usable and not needs_primary and self._keeps_isolation(server) and self._align_parameters(work):
             work.catalog.record_standby_use(server)
             return work
@@ -500,31 +531,19 @@ class ReadRouter:
 def _needs_primary(hazards: Hazards, text: bytes) -> bool:
     """Return whether a read may depend on its server, leave session state, or have an effect that rules out a retry."""
     objects = hazards.primary_only
-    if objects and objects.is_named_in(text) and PrimaryNeed(objects.rate(text.lower(), text)) is PrimaryNeed.REQUIRED:
+    has_escaped_name = b'&"' in text
+    if objects and (has_escaped_name or objects.is_named_in(text)) and objects.rate(rate_statements(text)[1], text):
         return True
     return hazards.is_named_in(text) or (hazards.untracked is not None and hazards.untracked.is_named_in(text))
 
 
 def _is_catalog_due(work: RoutedWork) -> bool:
-    """Return whether the standby's catalog must be read first, because the work may use a view that leaves state."""
+    """Return whether the standby's catalog must be read first, because the work may use an object that has changed."""
     activity = UnverifiedStatements(work.catalog)
     if work.text:
         activity.add(work.text)
     now_s = time.monotonic()
-    is_due = activity.is_check_due(now_s)
+    is_due = work.catalog.is_outdated or activity.is_check_due(now_s)
     if activity.is_infrequent and not is_due:
         work.catalog.postpone(activity.texts, now_s)
     return is_due
-
-
-async def _refresh_catalog(work: RoutedWork) -> bool:
-    """Read the catalog if due. Return False if it is not current for a single read, which no state check follows."""
-    is_current = True
-
-    def refresh() -> InspectionSteps:
-        nonlocal is_current
-        is_current = yield from work.catalog.refresh(texts=[work.text])
-
-    if _is_catalog_due(work):
-        await work.server.inspect(refresh())
-    return is_current or not work.text

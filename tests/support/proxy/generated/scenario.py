@@ -143,7 +143,9 @@ class Scenario:
     def _make_statements_frequent(self) -> None:
         """Imitate a proxy that has run for a while. A new one leaves the fast path for a check after each statement."""
         for scope in (*EndpointKind, *(f"standby {name}" for name in self.servers.nodes)):
-            counts = self.proxy.databases.get_catalog("app", scope).counts
+            counts = self.proxy.databases.get_catalog(
+                "app", scope, is_for_routing=not isinstance(scope, EndpointKind)
+            ).counts
             counts[:] = b"\xff" * len(counts)
 
     def _narrow_burst_windows(self) -> None:

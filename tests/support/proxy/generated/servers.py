@@ -247,6 +247,8 @@ class Process(Backend):
         if b"routines AS (" in text:
             names = re.findall(rb'"(add_entry|writing_view|set_config)"', values[0] or b"")
             return [[b"n" + name, b"effect", b"WRITES"] for name in names]
+        if b"pg_snapshot_xmin" in text:
+            return [[b"1000"]]
         if b"AS versions" in text:
             return [[b"", b"true", b"", b""]]  # no object changes session state
         if b"'initial role'" in text:

@@ -29,10 +29,12 @@ _MAX_STEPS: Final = 4
 _READ_ONLY_SHARE: Final = 0.4
 _SINGLE_READ_SHARE: Final = 0.6
 # A statement that named the view's functions itself would be neither routed nor retried.
+# The view is routed only because its function is declared immutable.
 _SCHEMA: Final = """
 CREATE TABLE {table} (id int PRIMARY KEY, elements int[] NOT NULL);
+CREATE FUNCTION {table}_is_standby() RETURNS bool IMMUTABLE RETURN pg_is_in_recovery();
 CREATE VIEW {table}_server AS
-    SELECT pg_is_in_recovery() AS is_standby, current_setting('transaction_isolation') AS isolation_level
+    SELECT {table}_is_standby() AS is_standby, current_setting('transaction_isolation') AS isolation_level
 """
 _READ: Final = (
     "SELECT is_standby, isolation_level, id, elements FROM {table}_server LEFT JOIN {table} ON id IN ({keys})"
