@@ -7,19 +7,14 @@ import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.core.model.deadline import WaitOutcome
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.deploy.privileged_service import grow_volume
 from holdfast.deploy.provision.rendering import read_default_grow_script
-from holdfast.health.response.volumes import VolumeMaintenance
 from holdfast.postgres.snapshots import create_snapshot, list_snapshots, remove_snapshot
 from holdfast.system.helper_client import CeilingError
-from holdfast.system.tasks import cancel_and_wait
-from holdfast.system.waiting import Wait
 from tests.support.regions import read_commands
 from tests.support.volumes import GIB, build_fill_script, expect_release, mount_volume, private_mounts, run
 
@@ -127,33 +122,6 @@ def test_snapshots_outlast_the_data_directory_and_are_bounded_without_an_agent(d
     assert (kept / "data/base/1/2").read_text() == "rows"
     with pytest.raises(OSError, match="Read-only"):
         (kept / "data/base/1/2").unlink()
-
-
-def test_snapshots_are_removed_instead_of_growing_the_volume(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    volume = data_dir.parent
-    ask_helper = AsyncMock()
-    monkeypatch.setattr("holdfast.health.response.volumes.ask_helper", ask_helper)
-    monkeypatch.setattr("holdfast.postgres.snapshots._AMPLE_BYTES", 0)  # as on a large volume
-    agent = Mock()
-    agent.settings.hooks.grow_volumes = (volume,)
-    agent.settings.postgres.data_dir = data_dir
-    agent.settings.capture.snapshot_command = ("true",)
-    fill(volume, 82)
-    create_snapshot(data_dir, 1)
-    run("sh", "-ec", f"rm {volume}/ballast.*; sync -f {volume}")
-
-    async def maintain() -> None:
-        task = asyncio.create_task(VolumeMaintenance(agent).run())
-        try:
-            assert await Wait(30).until(lambda: agent.event_log.record.called or ask_helper.called) is WaitOutcome.DONE
-            assert not ask_helper.called
-            assert list_snapshots(data_dir) == []
-            fill(volume, 83)
-            assert await Wait(30).until(lambda: ask_helper.called) is WaitOutcome.DONE
-        finally:
-            await cancel_and_wait(task)
-
-    asyncio.run(maintain())
 
 
 def test_repeating_the_manual_does_not_replace_the_image_of_a_mounted_volume(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-import psutil
 import structlog
 
 from holdfast.api.service import AgentContext
@@ -51,12 +50,6 @@ def check_hooks(settings: NodeSettings) -> list[Finding]:
     return [Finding(code, Severity.WARNING, message) for code, message in problems.items()]
 
 
-def _share_device(*paths: Path) -> bool:
-    """Use the mount table, because each btrfs subvolume has a device number of its own."""
-    devices = {Path(mount.mountpoint): mount.device for mount in psutil.disk_partitions(all=True)}
-    return len({devices.get(max(filter(path.is_relative_to, devices), default=path)) for path in paths}) == 1
-
-
 class VolumeMaintenance:
     """The tasks of one node. They store nothing, because each decision follows from the file system."""
 
@@ -64,10 +57,6 @@ class VolumeMaintenance:
         self._agent = agent
         self._disk = DiskExecutor()
         self._retry_at_ms: dict[Path, int] = {}
-        self._snapshots: list[Path] | None = None
-        """The last listing, which includes a snapshot until its space is free."""
-        self._deferred: set[Path] = set()
-        """The mount points whose growth waits for the removal of the snapshots."""
         self.findings: dict[Path, Finding] = {}
         """The last failure for each mount point or snapshot that still needs an action."""
         self.hook_findings: list[Finding] = []
@@ -112,9 +101,8 @@ class VolumeMaintenance:
         agent = self._agent
         measure = partial(shutil.disk_usage, mount_point)
         before = await self._disk.call(str(mount_point), measure, None)
-        self._deferred.discard(mount_point)
         if needs_growth(before.used, before.free) and agent.policy.responds_to(IncidentKind.DISK_EXHAUSTION):
-            if not self._is_due(mount_point) or self._defer_growth(mount_point, before.free, before.total):
+            if not self._is_due(mount_point):
                 return
             # The script of an earlier agent's request may still be running.
             await ask_helper({"grow": str(mount_point)}, 2 * Timeouts.grow_timeout_ms / 1000)
@@ -124,24 +112,12 @@ class VolumeMaintenance:
                 agent.event_log.record("response.grown", agent.epoch, "disk.grow", volume=str(mount_point), size=size)
         self.findings.pop(mount_point, None)
 
-    def _defer_growth(self, mount_point: Path, free_bytes: int, total_bytes: int) -> bool:
-        """Have the snapshots on a volume removed first, because growth is permanent. Return whether to wait."""
-        # A volume that cannot grow keeps its snapshots, and a slow removal must not let one become full.
-        if mount_point in self.findings or free_bytes < total_bytes // 10:
-            return False
-        if self._snapshots is None:
-            return True
-        if any(path not in self.findings and _share_device(path, mount_point) for path in self._snapshots):
-            self._deferred.add(mount_point)
-        return mount_point in self._deferred
-
     async def _watch_snapshots(self) -> None:
         settings = self._agent.settings
         list_snapshots = partial(snapshots.list_snapshots, settings.postgres.data_dir)
         async for _ in schedule.every(Timeouts.response_interval_ms / 1000):
             try:
                 found = await self._disk.call("snapshots", list_snapshots, None)
-                self._snapshots = found
                 for removed in self.findings.keys() - {*found, *settings.hooks.grow_volumes}:
                     del self.findings[removed]
                 if found:
@@ -149,16 +125,12 @@ class VolumeMaintenance:
                 elif not settings.capture.snapshot_command:
                     return
             except OSError as error:  # the health checks report a failing volume
-                self._snapshots = []
                 log.debug("snapshots.unreadable", error=str(error))
 
     async def _remove_expired(self, found: list[Path]) -> None:
         agent = self._agent
         usage = await self._disk.call("snapshots", partial(shutil.disk_usage, found[0].parent), None)
-        expired = snapshots.select_expired(found, usage.free, usage.total, datetime.now(UTC))
-        if self._deferred:
-            expired = dict.fromkeys(found, "the volume would otherwise grow")
-        for path, reason in expired.items():
+        for path, reason in snapshots.select_expired(found, usage.free, usage.total, datetime.now(UTC)).items():
             if not self._is_due(path):
                 continue
             try:
