@@ -242,7 +242,7 @@ def describe_direct_consumer(name: str) -> Finding:
         Severity.WARNING,
         f'the consumer of logical slot "{name}" bypasses the proxy',
         "It can receive commits that a failover discards, and then skip others, so a failover loses the slot.",
-        "Connect the consumer to the proxy's read-write port.",
+        "Connect the consumer to a proxy's read-write port, which `holdfast status` shows.",
     )
 
 
