@@ -237,7 +237,12 @@ GROUPS: Final = (
         "runbooks/findings.md",
         _SERVICE_LOGS,
     ),
-    CodeGroup("consumer_direct", Area.SETUP, "admin/cdc.md", "Connect the consumer to the proxy's read-write port."),
+    CodeGroup(
+        "consumer_direct",
+        Area.SETUP,
+        "admin/cdc.md",
+        "Connect the consumer to a proxy's read-write port, which `holdfast status` shows.",
+    ),
     CodeGroup(
         "consumer_stalled slot_not_ready",
         Area.SETUP,
