@@ -90,15 +90,18 @@ def find_program(name: str) -> str | None:
 
 def run_program(*command: str, user: str | None = None) -> str:
     """Return the output of a command. Raises `InstallError`."""
-    if user is not None and pwd.getpwnam(user).pw_uid != os.geteuid():
-        command = ("runuser", "-u", user, "--", *command)
+    environment = {"PATH": _PATH, "LANG": "C.UTF-8"}
+    if user is not None and (account := pwd.getpwnam(user)).pw_uid != os.geteuid():
+        # runuser would depend on the host's PAM configuration, which the services do not.
+        command = ("setpriv", f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups", *command)
+        environment["HOME"] = account.pw_dir
     done = subprocess.run(
         command,
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
         cwd="/",
-        env={"PATH": _PATH, "LANG": "C.UTF-8"},
+        env=environment,
         start_new_session=True,  # another user must not gain root's terminal
         check=False,
     )
