@@ -26,9 +26,9 @@ def check(ctx: click.Context, as_json: bool) -> None:
     Nothing is changed. The exit status is 1 if there is an alarm, an error or a warning, else 2 if a check could not
     be made, else 0.
     """
-    from holdfast.health.checks.operations import collect_findings
+    from holdfast.health.checks.operations import check_cluster
 
-    _, report = run_with_cluster(lambda cluster: collect_findings(cluster, refresh=True))
+    report = run_with_cluster(lambda cluster: check_cluster(cluster, lambda text: click.echo(text, err=True)))
     if as_json:
         print_json(report.to_dict())
     else:

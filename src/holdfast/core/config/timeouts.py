@@ -113,6 +113,8 @@ SCHEDULED_CHECKS_INTERVAL_S = 3600.0
 SCHEDULED_CHECKS_TIMEOUT_S = 1800.0
 SCHEDULED_CHECKS_WAIT_S = 20.0
 """Time for which `holdfast check` waits for new results of those checks before it shows the earlier ones."""
+FIRST_CHECKS_WAIT_S = 180.0
+"""Further wait if there are no earlier results, and nothing serious to report."""
 RELATION_NAMES_TIMEOUT_MS = 500
 """Time for looking up the tables of lock waits. It is short, because the catalog itself may be locked."""
 RELATION_NAMES_TTL_S = 60.0

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
 from holdfast.api.agent_client import AgentTimeoutError
 from holdfast.api.client import ClusterClient
 from holdfast.cluster.ops.status import ClusterStatus
-from holdfast.core.config.timeouts import SCHEDULED_CHECKS_WAIT_S, Timeouts
+from holdfast.core.config.timeouts import FIRST_CHECKS_WAIT_S, SCHEDULED_CHECKS_WAIT_S, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.health.checks.creation import EVENTS_MAX, explain_creation, may_be_new
 from holdfast.health.checks.rules import describe_missing_results, escalate_outdated_checks, is_incident, select_results
-from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
+from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, STILL_RUNNING, HealthReport, ScheduledResults
 from holdfast.health.response.error_rules import escalate_overflows
 from holdfast.health.response.operations import diagnose
+from holdfast.system.waiting import Wait
+
+_POLL_S = 2.0
 
 
 async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> tuple[ClusterStatus, HealthReport]:
@@ -37,6 +41,22 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
             findings = explain_creation(status, findings, events, (started_ms, 1000 * time.time()))
     losses = (*status.hosts, *status.zones)
     return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s, losses)
+
+
+async def check_cluster(cluster: ClusterClient, progress: Callable[[str], None]) -> HealthReport:
+    """Repeat all checks. The primary's first run is awaited longer, unless that would delay a serious finding."""
+    status, report = await collect_findings(cluster, refresh=True)
+    is_running = any(finding.message.endswith(STILL_RUNNING) for finding in report.findings)
+    if not is_running or report.scheduled_age_s is not None or any(finding.is_serious for finding in report.findings):
+        return report
+    progress(f"waiting up to {FIRST_CHECKS_WAIT_S:.0f} s for the first setup and tuning checks")
+    wait = Wait.fixed(FIRST_CHECKS_WAIT_S, poll_s=_POLL_S)
+    has_ended = False
+    while not has_ended and await wait.pause():
+        results = await _fetch_scheduled_results(cluster, status, refresh=False)
+        has_ended = results.age_s is not None or bool(results.findings)
+    _, report = await collect_findings(cluster, refresh=not has_ended)
+    return report
 
 
 def _describe_degradation(status: ClusterStatus) -> Finding:

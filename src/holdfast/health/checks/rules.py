@@ -43,7 +43,7 @@ def select_results(findings: Iterable[Finding]) -> ScheduledResults:
 
 def describe_missing_results(reason: str) -> Finding:
     message = f"the setup and tuning checks have no current result: {reason}"
-    hint = "Run `holdfast check`, or else `holdfast check setup` and `holdfast check tuning`."
+    hint = "To run them from this host, use `holdfast check setup` and `holdfast check tuning`."
     return Finding("scheduled_checks", Severity.UNKNOWN, message, hint=hint)
 
 

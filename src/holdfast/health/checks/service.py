@@ -30,7 +30,7 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.health.checks.rules import describe_missing_results, is_incident
-from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
+from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, STILL_RUNNING, HealthReport, ScheduledResults
 from holdfast.health.collector_process import Collector, SectionSource
 from holdfast.incident.forensics.capture.symptoms import encode_symptoms
 from holdfast.system import schedule
@@ -140,7 +140,7 @@ class CheckScheduler:
             problem = _DEFERRED
         elif refresh and self._is_responsible():
             _, pending = await asyncio.wait([self._start_checks()], timeout=SCHEDULED_CHECKS_WAIT_S)
-            problem = "they are still running, and `holdfast status` will show it" if pending else self._problem
+            problem = STILL_RUNNING if pending else self._problem
         missing = () if problem is None else (describe_missing_results(problem),)
         age_s = None if self._checked_s is None else time.monotonic() - self._checked_s
         return replace(self._results, findings=(*self._results.findings, *missing), age_s=age_s)

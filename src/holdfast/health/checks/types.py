@@ -10,6 +10,7 @@ from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.json_record import JsonRecord
 
+STILL_RUNNING: Final = "they are still running, and `holdfast status` will show it"
 SCHEDULED_CHECKS_PATH: Final = "/checks"
 CLUSTER_CREATING: Final = "cluster_creating"
 
