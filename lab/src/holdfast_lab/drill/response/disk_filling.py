@@ -22,6 +22,8 @@ from holdfast_lab.drill.standalone import DrillDefinition
 
 _PRIMARY: Final = "n1"
 _VOLUME: Final = Volume(VolumeKind.SMALL, 600)
+_PARAMETERS: Final = {"max_slot_wal_keep_size": "4GB"}
+"""With the value sized for this volume, PostgreSQL would invalidate the slot before the volume fills."""
 _SLOT: Final = "abandoned"
 _WRITE: Final = "INSERT INTO writes SELECT %s FROM pg_logical_emit_message(true, 'drill', repeat('x', 500000))"
 """Much WAL and little data, as updates of existing rows would cause. Four writers produce 20 MB per second."""
@@ -37,7 +39,7 @@ _CREATE_SLOT: Final = f"SELECT pg_walfile_name(lsn + 1) FROM pg_create_physical_
 
 
 async def _run(report: Callable[[str], None]) -> ResponseResult:
-    async with host_cluster(progress=report, volumes={_PRIMARY: _VOLUME}) as cluster:
+    async with host_cluster(progress=report, volumes={_PRIMARY: _VOLUME}, parameters=_PARAMETERS) as cluster:
         context = ResponseContext(cluster, report)
         free_bytes = []
 
