@@ -9,6 +9,7 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -164,7 +165,11 @@ async def test_concurrent_logins_share_one_auth_query(cluster: Cluster, counting
 
 
 @pytest.mark.live
-async def test_login_burst_shares_one_auth_query_on_responsive_server(cluster: Cluster, counting: Server) -> None:
+async def test_login_burst_shares_one_auth_query_on_responsive_server(
+    cluster: Cluster, counting: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Older logins go first, so these must have the same age, however long it takes to open their connections.
+    monkeypatch.setattr("holdfast.proxy.endpoint.login_throttle.time", SimpleNamespace(monotonic=lambda: 0.0))
     await cluster.serve(counting, 1)
     any_user_query = COUNTED.replace("rolpassword", "'a password'")
     proxy = await cluster.start(
