@@ -153,6 +153,19 @@ def find_standby_restart_blocker(o: Observation, node: str, restarting: str | No
 
 
 @dataclass(frozen=True, slots=True)
+class SlotRestart:
+    """A restart of a standby that has not yet made its copy of a slot ready. The time is monotonic."""
+
+    epoch: int
+    at_ms: int
+
+
+def may_restart_again(last: SlotRestart | None, epoch: int, now_ms: int) -> bool:
+    """Return whether a standby may restart for a slot. A change of primary can discard the last restart's copy."""
+    return last is None or last.epoch != epoch or now_ms - last.at_ms >= Timeouts.slot_restart_interval_ms
+
+
+@dataclass(frozen=True, slots=True)
 class ConsumerActivity:
     """The history of one slot's consumer. Times are monotonic milliseconds."""
 

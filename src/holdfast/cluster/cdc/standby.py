@@ -40,6 +40,7 @@ _SESSION_SETTINGS: Final = {"log_min_messages": "fatal"}
 _UNDEFINED_FILE: Final = "58P01"
 _DROP_QUERY: Final = "SELECT pg_drop_replication_slot(%s)"
 _NOT_COPIED: Final = "the standby has not copied it yet"
+_RESTART_DEFERRED: Final = "the last restart did not help, so the next one waits for a few minutes"
 
 
 @dataclass(slots=True)
@@ -57,7 +58,7 @@ class _Copy:
     """The position beyond which the agent has not advanced the copy."""
     is_creating: bool = False
     wants_files: bool = False
-    restart_allowed_ms: int = 0
+    last_restart: rules.SlotRestart | None = None
 
     async def close(self) -> None:
         if self.task is not None:
@@ -74,6 +75,8 @@ class StandbySlots:
         self._copies: dict[str, _Copy] = {}
         self._lock = asyncio.Lock()
         self._is_reload_pending = False
+        self._epoch = 0
+        """The epoch of the primary's last response."""
         self._staged: dict[str, tuple[SlotFiles, SlotMarker]] = {}
         """Files to install at the next start. A running server would ignore them, or overwrite them."""
         self._staged_for: tuple[str | None, int] = None, 0
@@ -81,15 +84,17 @@ class StandbySlots:
 
     def build_request(self) -> SyncRequest:
         copies = self._copies
-        now_ms = monotonic_ms()
         return SyncRequest(
             self._instance.node,
             problems={name: copy.problem for name, copy in copies.items()},
             slot_ids={name: copy.key[0] for name, copy in copies.items() if copy.key[0] is not None},
             wanted_files=tuple(name for name, copy in copies.items() if copy.wants_files),
             needs_snapshot=any(copy.is_creating for copy in copies.values()),
-            wants_restart=any(now_ms >= copies[name].restart_allowed_ms for name in self._staged if name in copies),
+            wants_restart=any(self._may_restart(copies[name]) for name in self._staged if name in copies),
         )
+
+    def _may_restart(self, copy: _Copy) -> bool:
+        return rules.may_restart_again(copy.last_restart, self._epoch, monotonic_ms())
 
     def withdraw_reports(self) -> None:
         """Report no copy as ready until it has been checked again, because the server may be rewound meanwhile."""
@@ -99,7 +104,7 @@ class StandbySlots:
     def record_restart(self) -> list[str]:
         """Return the slots for which the server restarts. If that does not help, they cause no restart for a while."""
         for name in self._staged.keys() & self._copies.keys():
-            self._copies[name].restart_allowed_ms = monotonic_ms() + Timeouts.slot_restart_interval_ms
+            self._copies[name].last_restart = rules.SlotRestart(self._epoch, monotonic_ms())
         return list(self._staged)
 
     def install_staged(self) -> None:
@@ -124,6 +129,7 @@ class StandbySlots:
             await self._synchronize(response)
 
     async def _synchronize(self, response: SyncResponse) -> None:
+        self._epoch = response.epoch
         sources = {slot.name: slot for slot in response.slots}
         for name, copy in list(self._copies.items()):
             if name not in sources or copy.key != (sources[name].slot_id, sources[name].database):
@@ -214,7 +220,7 @@ class StandbySlots:
                 copy.problem = "the standby lacks the WAL that the slot retains, until the consumer catches up"
             else:
                 staged[source.name] = files, SlotMarker(source.slot_id, response.epoch, False)
-                blocker = response.restart_blocker
+                blocker = response.restart_blocker if self._may_restart(copy) else _RESTART_DEFERRED
                 copy.problem = "the standby must restart to load it" + (f" ({blocker})" if blocker else "")
         incarnation = await instance.run_disk_io("slot incarnation", instance.layout.read_incarnation)
         self._staged = staged
@@ -287,5 +293,5 @@ class StandbySlots:
         copy.problem = problem
         copy.confirmed_lsn = slot.confirmed_lsn
         if problem is None:
-            copy.restart_allowed_ms = 0
+            copy.last_restart = None
         await schedule.delay(min(_IDLE_FACTOR * (monotonic_ms() - started_ms), Timeouts.slot_report_timeout_ms) / 1000)

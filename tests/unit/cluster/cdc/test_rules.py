@@ -11,6 +11,7 @@ import pytest
 from holdfast.cluster.cdc import rules
 from holdfast.cluster.cdc.types import Slot, SlotMarker, SlotRegistry, SyncResponse
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import DeposedLeader, EpochPhase
 from holdfast.core.model.lsn import Lsn
 from holdfast_lab.drill.cdc.checks import check_stream
@@ -157,6 +158,14 @@ def test_standby_drops_a_table_sync_slot_only_if_it_is_unused() -> None:
     unused = Slot("pg_16390_sync_16385_7", "app", "pgoutput", Lsn(1), Lsn(1), 1)
     assert rules.find_drop_reason(unused, None, 1, 1) is not None
     assert rules.find_drop_reason(replace(unused, walsender_pid=1), None, 1, 1) is None
+
+
+def test_restart_that_did_not_help_defers_the_next_only_under_the_same_primary() -> None:
+    last = rules.SlotRestart(epoch=3, at_ms=1000)
+    assert rules.may_restart_again(None, 3, 2000)
+    assert not rules.may_restart_again(last, 3, 2000)
+    assert rules.may_restart_again(last, 3, 1000 + Timeouts.slot_restart_interval_ms)
+    assert rules.may_restart_again(last, 4, 2000)
 
 
 def test_slots_of_both_regions_are_lost_when_a_standby_region_is_promoted() -> None:
