@@ -53,6 +53,7 @@ from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
 from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
 from holdfast.proxy.errors import build_pinned_session_error
+from holdfast.proxy.net.dead_peer import probe_peer
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
@@ -282,6 +283,12 @@ class ProxyClient(asyncio.Protocol):
             self._preamble.close()
         if self._transport is not None:
             self._transport.abort()
+
+    def abort_if_lost(self) -> None:
+        """Begin to probe the client's host, and close the connection if it does not answer."""
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        if sock is not None:
+            probe_peer(sock, ProxyTimeouts.lost_client_timeout_ms, self.abort)
 
     def evict(self) -> None:
         """Close this unauthenticated connection in favor of a newer one."""

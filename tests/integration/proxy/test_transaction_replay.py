@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import socket
+import struct
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -12,6 +15,7 @@ from typing import Any, cast
 import psycopg
 import pytest
 
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse, InterruptedCommits
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
@@ -246,6 +250,50 @@ async def test_transaction_with_nothing_to_lose_gets_no_error(pair: Pair, pool_m
 
     events = await pair.cluster.wait_for_events("clients.held", lambda found: count_reported(found).total() >= 24)
     assert count_reported(events) == {"continued": 2, "mismatched": 20, "catalog": 2}
+
+
+def drop_incoming_packets(connection: Connection) -> None:
+    """Make the client's host silent for this connection, with a socket filter that accepts nothing; see socket(7)."""
+    attach_filter = 26
+    return_constant = 6
+    program = ctypes.create_string_buffer(struct.pack("HBBI", return_constant, 0, 0, 0))
+    with socket.fromfd(connection.fileno(), socket.AF_INET, socket.SOCK_STREAM) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, attach_filter, struct.pack("HP", 1, ctypes.addressof(program)))
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+async def test_replayed_transaction_of_a_lost_client_releases_its_locks(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_waiting: bool
+) -> None:
+    def list_keepalive_idle_s() -> list[int]:
+        transports = [client.transport for client in pair.proxy.clients if client.transport is not None]
+        return [t.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) for t in transports]
+
+    monkeypatch.setattr(ProxyTimeouts, "lost_client_timeout_ms", 6000)
+    await enable_replay(pair, "session")
+    await until(lambda: pair.n2.query("select to_regclass('counter') is not null", "app") == [(True,)])
+    async with AsyncExitStack() as stack:
+        lost = await pair.cluster.connect()
+        stack.push_async_callback(lost.close)
+        alive = await pair.cluster.connect()
+        stack.push_async_callback(alive.close)
+        await lost.execute("begin; insert into orders values (1)")
+        await alive.execute("begin; insert into orders values (2)")
+        default_idle_s = list_keepalive_idle_s()[0]
+        with pair.n1.session("app") as locking:
+            if is_waiting:  # the response is then never acknowledged, and TCP sends no keepalives
+                locking.execute("begin; lock table blocked")
+                lost.pgconn.send_query(b"table blocked")
+                await until(lambda: pair.n1.query(WAITING_SESSIONS) == [(1,)])
+            drop_incoming_packets(lost)
+            await pair.lose_primary()
+            locking.close()
+        await pair.promote()
+        await until(lambda: get_results(pair) == {"replayed": 2})
+        await asyncio.to_thread(pair.n2.query, "set lock_timeout = '60s'; insert into orders values (1)", "app")
+        await until(lambda: list_keepalive_idle_s() == [default_idle_s])
+        await alive.execute("commit")
+    assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([1, 2],)]
 
 
 async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:

@@ -673,6 +673,8 @@ class ProxyTimeouts:
     """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
     max_replay_execution_ms: ClassVar[int] = 5000
     """Longest execution time of a transaction that is replayed, and of its replay."""
+    lost_client_timeout_ms: ClassVar[int] = 9000
+    """Time in which a client's host must answer after a replay. Otherwise the transaction is rolled back."""
     effect_cache_ms: ClassVar[int] = 2000
     """Time for which the sessions that one failure has interrupted share their reads of the catalog."""
     tcp_connect_timeout_ms: ClassVar[int] = 2000

@@ -149,6 +149,8 @@ class LossRecovery:
             session.end_recovery(None)
         elif replay.failure is None:
             self._record_response(ClientResponse.REPLAYED)
+            # The failure may have taken the client too, and its transaction now holds locks on the new primary.
+            session.client.abort_if_lost()
             session.end_recovery(Replayed(replay.unsent + replay.held_input))
         else:
             session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)
