@@ -168,7 +168,7 @@ def _start_candidate(o: Observation) -> tuple[Action, ...]:
 def _promote(o: Observation) -> tuple[Action, ...]:
     state = _require_cluster_state(o)
     position = o.server.position
-    if position is not None and position.timeline >= state.epoch:
+    if position is not None and position.timeline >= state.epoch and not o.server.is_promoting:
         # It was promoted earlier but restarted as a standby; restart it as a primary.
         return (StopPostgres(immediate=False),)
     return (*_promise_epoch(o), Promote(state.epoch))

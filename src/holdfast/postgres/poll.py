@@ -221,6 +221,7 @@ def build_server_view(
         relay_flush_lsn=poll.relay_flush_lsn,
         last_receive_age_ms=poll.last_receive_age_ms,
         is_replay_blocked=poll.replay_blocked,
+        is_promoting=poll.is_standby and instance.promoting_to is not None,
     )
 
 

@@ -53,6 +53,30 @@ async def test_promotion_uses_epoch_as_timeline_and_keeps_downstream_walreceiver
     ]
 
 
+async def test_slow_promotion_is_reported_until_recovery_ends(lab: Lab) -> None:
+    """After a partial record, the standby's position is on the new timeline as soon as its history file exists."""
+    primary = await lab.primary()
+    candidate, _ = await lab.standby("b")
+    await lab.execute("b", "ALTER SYSTEM SET recovery_end_command = 'until [ -e resume ]; do sleep 0.1; done'")
+    writer = await lab.connect("a")
+    # The WAL writer flushes only the full pages of an open transaction.
+    await writer.execute("BEGIN; SELECT pg_logical_emit_message(true, 'x', repeat('x', 100000))")
+    await lab.until_rows("b", "SELECT 1 WHERE pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 50000")
+    await primary.stop("immediate", 5000)
+    await candidate.stop_streaming()
+    assert not (await candidate.poll()).is_promoting
+    try:
+        await candidate.promote(2)
+        view = await lab.until(candidate, lambda v: v.position is not None and v.position.timeline == 2)
+        assert view.status is ServerStatus.STANDBY
+        assert view.is_promoting
+        await candidate.promote(2)
+    finally:
+        (lab.data_dir("b") / "resume").touch()
+    view = await lab.until(candidate, lambda v: v.status is ServerStatus.PRIMARY)
+    assert not view.is_promoting
+
+
 async def test_standby_restarts_after_abandoned_promotion(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")

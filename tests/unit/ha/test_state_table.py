@@ -158,6 +158,13 @@ def test_old_leader_stops_before_joining_election() -> None:
     assert actions_for(o) == (a.StopPostgres(immediate=True), a.PersistPromisedEpoch(2))
 
 
+def test_standby_on_the_new_timeline_is_restarted_only_if_no_promotion_is_running() -> None:
+    promoting = make_state(2, EpochPhase.PROMOTING, N2)
+    o = observation(cluster_state=promoting, promised_epoch=2, leader_address=None, server=standby(2, 100))
+    assert actions_for(o) == (a.StopPostgres(immediate=False),)
+    assert actions_for(replace(o, server=replace(o.server, is_promoting=True))) == (a.Promote(2),)
+
+
 def test_candidate_commits_only_after_barrier_is_replicated() -> None:
     promoting = make_state(2, EpochPhase.PROMOTING, N2)
     joined = (participant(N2, 2, 1, 100), participant(N3, 2, 1, 100))

@@ -127,6 +127,8 @@ class ServerView:
     """None if the server has many or long transactions, or may be blocked."""
     is_replay_blocked: bool = False
     """True if WAL replay waits for a query."""
+    is_promoting: bool = False
+    """True if a standby has been asked to promote. Its ``position`` can have the new timeline already."""
 
 
 ABSENT_SERVER = ServerView(ServerStatus.ABSENT)
