@@ -18,10 +18,25 @@ from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    connect,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_until_healthy,
+)
 from tests.support.e2e.health import wait_for_new_leader
-from tests.support.e2e.scenarios import wait_for_report
+from tests.support.e2e.scenarios import (
+    force_failover,
+    frozen,
+    make_asynchronous,
+    policy_cluster,
+    process_of,
+    wait_for_report,
+)
 
+__all__ = ["policy_cluster"]
 pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
 CREATE = "SELECT pg_create_logical_replication_slot('orders_cdc', 'test_decoding')"
 ADVANCE = "SELECT pg_replication_slot_advance('orders_cdc', pg_current_wal_flush_lsn())"
@@ -235,3 +250,43 @@ async def test_failover_reports_new_slot_and_direct_consumer_but_not_relayed_one
     for name in ("direct", "young"):
         await clear_gap(cluster, name)
     assert (await read_slots(cluster)).gaps == ()
+
+
+@pytest.mark.extended
+async def test_former_primary_reports_slot_that_its_agent_had_not_seen(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
+    async with frozen(process_of(cluster, before.committed.leader.node)):
+        await fetch(cluster, CREATE)
+        after = await force_failover(cluster, before)
+    await wait_for_report(cluster, after.committed.leader.node, lambda r: "slot_lost" in [f.code for f in r.findings])
+    await wait_until_healthy(cluster)
+    assert [gap.name for gap in (await read_slots(cluster)).gaps] == ["orders_cdc"]
+    await clear_gap(cluster, "orders_cdc")
+
+
+@pytest.mark.extended
+async def test_asynchronous_failover_reports_slot_of_relayed_consumer(policy_cluster: LocalCluster) -> None:
+    cluster = policy_cluster
+    await fetch(cluster, "CREATE ROLE streamer LOGIN REPLICATION PASSWORD 'pw'")
+    await fetch(cluster, CREATE)
+    await wait_for_slots(cluster, is_ready, step=ADVANCE)
+    await wait_until_healthy(cluster)
+    await make_asynchronous(cluster)
+    markers = [cluster.layout.data_dir(node) / "pg_replslot/orders_cdc/holdfast.json" for node in cluster.nodes]
+
+    async def is_known_everywhere() -> bool:
+        return all(SlotMarker.from_json(path.read_bytes()).is_unprotected for path in markers)
+
+    dsn = make_conninfo(cluster.write_dsn, user="streamer", password="pw", replication="database")
+    async with contextlib.AsyncExitStack() as stack:
+        consumer = await connect(dsn)
+        stack.push_async_callback(consumer.close)
+        consumer.pgconn.send_query(b"START_REPLICATION SLOT orders_cdc LOGICAL 0/0")
+        await wait_for(is_known_everywhere)
+        after = await force_failover(cluster, await read_cluster_state(cluster))
+    await wait_for_report(cluster, after.committed.leader.node, lambda r: "slot_lost" in [f.code for f in r.findings])
+    (gap,) = (await read_slots(cluster)).gaps
+    assert (gap.name, "replication was asynchronous" in gap.reason) == ("orders_cdc", True)
+    assert await fetch(cluster, NAMES) == ["orders_cdc"]
+    await wait_until_healthy(cluster)
+    await clear_gap(cluster, "orders_cdc")

@@ -23,6 +23,7 @@ REVIEWED: dict[str, str] = {
     "ProcedureRecord.kind": "Only an import writes the new value, and the changelog says to upgrade first.",
     "RunnerRecord.kind": "The same.",
     "SlotMarker.is_unprotected": "Version 0.2.0 ignores it, and raises no alarm for such a consumer, as before.",
+    "SlotMarker.is_unrecorded": "Version 0.2.0 ignores it, and raises no alarm for such a slot, as before.",
     "CHAIN_FORMAT": "It was stored only in Event.link.",
     "ChainHead": "Only 0.2.0 reads and writes this record, and it accepts a missing or old one.",
     "key event_bases": "It contains only ChainHead records.",

@@ -133,6 +133,8 @@ class Instance:
         """The postmaster of a standby that the operator wants restarted."""
         self.before_standby_start: Callable[[], None] | None = None
         """Blocking function that changes the data directory while the server is stopped."""
+        self.before_rejoin: Callable[[], None] | None = None
+        """Blocking function that reads the stopped server's files, which a rewind or a clone may then remove."""
         self.before_promotion: Callable[[], Awaitable[None]] | None = None
         """Coroutine function that limits its own duration and raises nothing."""
         self.change_trial: ChangeTrial | None = None
@@ -636,6 +638,9 @@ class Instance:
         # The position is published, so a start by the operator or a service manager must not continue this WAL.
         with contextlib.suppress(DiskTimeoutError, OSError):
             await self.run_disk_io(_SETTINGS_PURPOSE, self.configuration.write_barrier)
+        if self.before_rejoin is not None:
+            with contextlib.suppress(DiskTimeoutError, OSError):
+                await self.run_disk_io("before rejoin", self.before_rejoin)
         return await WalEndFinder(self.installation, self.layout.data_dir, self.user).find_end()
 
     def require_stopped(self) -> None:

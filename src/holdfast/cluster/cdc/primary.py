@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from holdfast.api.service import AgentContext, NotPrimaryError
@@ -111,15 +111,18 @@ class PrimarySlots:
             state = self._require_observation().cluster_state
             assert state is not None
             is_unprotected = is_direct or not state.committed.quorum.num_sync
-        return SlotMarker(slot_id, self.epoch, True, is_unprotected)
+        was_unrecorded = slot.marker is None or slot.marker.is_unrecorded
+        is_unrecorded = was_unrecorded and self.get_recorded_id(slot.name) != slot_id
+        return SlotMarker(slot_id, self.epoch, True, is_unprotected, is_unrecorded)
 
     async def record(self, name: str) -> None:
         """Store the slot ``name`` in the DCS, unless it is there already or is not one that standbys copy."""
         await self.refresh()
         if self._is_unrecorded(name):
             await self.store_registry()
-        if self._is_unrecorded(name):
-            raise HoldfastError("the record was changed concurrently")
+            if self._is_unrecorded(name):
+                raise HoldfastError("the record was changed concurrently")
+            await self.refresh()  # updates the marker, so that a loss is reported only once
 
     def get_recorded_id(self, name: str) -> WalPosition | None:
         return None if self._registry is None else self._registry.slot_ids.get(name)
@@ -128,8 +131,13 @@ class PrimarySlots:
         recorded_id = self.get_recorded_id(name)
         return any(slot.name == name and slot.slot_id != recorded_id for slot in rules.select_copied(self.slots))
 
-    async def store_registry(self, *, force: bool = False) -> None:
-        """Bring the DCS record up to date. Without slots and gaps, it is read only once unless ``force`` is set."""
+    async def store_registry(
+        self, *, force: bool = False, unrecorded: Mapping[str, WalPosition | None] | None = None
+    ) -> None:
+        """Bring the DCS record up to date. Without slots and gaps, it is read only once unless ``force`` is set.
+
+        ``unrecorded`` are the `SyncRequest.unrecorded_slots` of a former primary.
+        """
         known = self._registry
         if self._position is None or not (force or known is None or known.slot_ids or known.gaps or self._consumers):
             return
@@ -142,14 +150,19 @@ class PrimarySlots:
             raise NotPrimaryError("the promotion is not complete")
         registry = rules.add_failover_gaps(stored, self.slots, o.cluster_state)
         registry = rules.update_registry(registry, self.slots, self._position, o.node, self._inherited)
+        registry = rules.add_unrecorded_gaps(registry, self.slots, unrecorded or {}, self.epoch)
         revision = ABSENT_REVISION if entry is None else entry.revision
         if registry is stored or await self._agent.dcs.compare_and_swap(key, registry.to_json(), revision):
             self._registry = registry
+        elif unrecorded:  # the former primary must repeat its report
+            raise HoldfastError("the record was changed concurrently")
 
     async def answer(self, request: SyncRequest) -> SyncResponse:
         """Record a standby's report, and return what it needs next."""
         if self._position is None:
             await self.refresh()
+        if request.unrecorded_slots:
+            await self.store_registry(force=True, unrecorded=request.unrecorded_slots)
         now_ms = monotonic_ms()
         slots = rules.select_copied(self.slots)
         files = {}

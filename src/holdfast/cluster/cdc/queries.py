@@ -10,9 +10,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from holdfast.cluster.cdc.types import Slot, SlotFiles, SlotMarker
+from holdfast.cluster.cdc.types import TABLE_SYNC_NAME, Slot, SlotFiles, SlotMarker
 from holdfast.core.model.errors import StoredStateError
-from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
 from holdfast.postgres.config import get_slot_node
 from holdfast.postgres.instance import Instance
@@ -94,6 +94,21 @@ def list_persistent(layout: InstanceLayout) -> list[str]:
             if database != 0 and persistency == 0:
                 names.append(directory.name)
     return names
+
+
+def read_unrecorded(layout: InstanceLayout) -> dict[str, WalPosition | None]:
+    """Return the ID, if any, of each slot of a stopped primary that the DCS may lack. The call blocks."""
+    slot_ids: dict[str, WalPosition | None] = {}
+    for name in list_persistent(layout):
+        try:
+            marker = SlotMarker.from_json((layout.data_dir / "pg_replslot" / name / _MARKER_FILE).read_bytes())
+        except (FileNotFoundError, StoredStateError):
+            if not TABLE_SYNC_NAME.fullmatch(name):
+                slot_ids[name] = None
+        else:
+            if marker.is_unrecorded:
+                slot_ids[name] = marker.slot_id
+    return slot_ids
 
 
 def has_segment(layout: InstanceLayout, lsn: int, segment_bytes: int) -> bool:

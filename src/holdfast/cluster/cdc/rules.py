@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -123,6 +123,16 @@ def add_failover_gaps(registry: SlotRegistry, slots: Iterable[Slot], state: Clus
     if not gaps:
         return registry
     return replace(registry, gaps=(*(gap for gap in registry.gaps if gap.name not in gaps), *gaps.values()))
+
+
+def add_unrecorded_gaps(
+    registry: SlotRegistry, slots: Iterable[Slot], unrecorded: Mapping[str, WalPosition | None], epoch: int
+) -> SlotRegistry:
+    """Add a gap for each ``unrecorded`` slot of a former primary that is not among the present ``slots``."""
+    inherited = {slot.name for slot in slots if slot.slot_id is not None and slot.slot_id == unrecorded.get(slot.name)}
+    names = sorted(unrecorded.keys() - inherited - {gap.name for gap in registry.gaps})
+    gaps = tuple(SlotGap(name, epoch, "it was created just before the primary changed") for name in names)
+    return replace(registry, gaps=registry.gaps + gaps) if gaps else registry
 
 
 def mirror_registry(registry: SlotRegistry, remote_slots: Iterable[Slot], epoch: int) -> SlotRegistry:

@@ -14,7 +14,14 @@ from aiohttp import web
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.cluster.cdc import rules
 from holdfast.cluster.cdc.primary import PrimarySlots
-from holdfast.cluster.cdc.queries import SlotStore, count_ready, is_logical, list_marked, list_persistent
+from holdfast.cluster.cdc.queries import (
+    SlotStore,
+    count_ready,
+    is_logical,
+    list_marked,
+    list_persistent,
+    read_unrecorded,
+)
 from holdfast.cluster.cdc.standby import StandbySlots
 from holdfast.cluster.cdc.types import SLOTS_PATH, SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.core.config.timeouts import Timeouts
@@ -22,13 +29,14 @@ from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding
-from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.region import REGION_SLOT_NODE, RemoteRegion
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.observation import Observation
 from holdfast.postgres.instance import Instance
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.file_status import path_exists
 
 log = structlog.get_logger(__name__)
 
@@ -69,9 +77,12 @@ class SlotService:
         """The slots that were ready at the last promotion."""
         self._mirrored: tuple[int, Sequence[object]] | None = None
         """The epoch, and the names and IDs of the other region's slots, that this relay has last stored."""
+        self._unrecorded: dict[str, WalPosition | None] = {}
+        """The `SyncRequest.unrecorded_slots` that the next primary has yet to receive."""
         # Without feedback from its start, a standby would give up the catalog rows of its copies.
         instance.configuration.needs_feedback = bool(list_marked(instance.layout))
         instance.before_standby_start = self._standby.install_staged
+        instance.before_rejoin = self._read_unrecorded
         instance.before_promotion = self._drop_unusable_copies
 
     def require_primary(self) -> PrimarySlots:
@@ -113,6 +124,7 @@ class SlotService:
             await self._mirror_registry(o.remote.region, state.epoch)
         else:
             self._mirrored = None
+            await self._report_unrecorded()
 
     async def _mirror_registry(self, remote: RemoteRegion, epoch: int) -> None:
         """Record which slots the other region has, because it may be unreachable when this one is promoted."""
@@ -133,6 +145,7 @@ class SlotService:
     async def _run_role(self) -> None:
         agent = self._agent
         if agent.serves_writes():
+            self._unrecorded = {}
             await self._standby.close()
             primary = self.require_primary()
             await primary.refresh()
@@ -151,6 +164,20 @@ class SlotService:
         elif is_due and is_logical(self._instance):
             self._synchronized_ms = monotonic_ms()
             await self._synchronize()
+
+    def _read_unrecorded(self) -> None:
+        """Remember the slots of which only this stopped primary has evidence, because WAL has no record of a slot."""
+        layout = self._instance.layout
+        if not path_exists(layout.data_dir / "standby.signal"):
+            self._unrecorded = read_unrecorded(layout)
+
+    async def _report_unrecorded(self) -> None:
+        """Send those slots to the next primary, without waiting for the end of a rewind or a clone."""
+        record = self._agent.find_leader_record()
+        if self._unrecorded and record is not None and record.member.node != self._instance.node:
+            request = SyncRequest(self._instance.node, unrecorded_slots=self._unrecorded)
+            SyncResponse.from_json(await self._client.exchange(record.api_url, SYNC_PATH, request.to_json()))
+            self._unrecorded = {}
 
     async def _synchronize(self) -> None:
         agent = self._agent

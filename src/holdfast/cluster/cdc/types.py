@@ -15,7 +15,7 @@ from holdfast.core.model.lsn import Lsn, WalPosition
 SLOTS_PATH: Final = "/slots"
 SYNC_PATH: Final = "/slots/sync"
 SlotName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9_]{1,63}$")]
-_TABLE_SYNC_NAME: Final = re.compile(r"pg_\d+_sync_\d+_\d+")
+TABLE_SYNC_NAME: Final = re.compile(r"pg_\d+_sync_\d+_\d+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,8 @@ class SlotMarker(JsonRecord):
     """True if the slot may be offered to its consumer when this server is promoted."""
     is_unprotected: Annotated[bool, AddedIn("0.3.0")] = False
     """True if the last consumer could receive commits that no standby had."""
+    is_unrecorded: Annotated[bool, AddedIn("0.3.0")] = False
+    """True until the primary has stored the slot in the `SlotRegistry`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class Slot:
     @property
     def is_table_sync(self) -> bool:
         """True for the slot that a subscriber keeps while it copies one table."""
-        return _TABLE_SYNC_NAME.fullmatch(self.name) is not None
+        return TABLE_SYNC_NAME.fullmatch(self.name) is not None
 
     @property
     def is_unprotected(self) -> bool:
@@ -87,6 +89,8 @@ class SyncRequest(JsonRecord):
     needs_snapshot: bool = False
     """True while the creation of a slot waits for a record of the running transactions."""
     wants_restart: bool = False
+    unrecorded_slots: dict[SlotName, WalPosition | None] = field(default_factory=dict)
+    """The slots, with their IDs, that the node had as the primary and did not store in the `SlotRegistry`."""
 
 
 @dataclass(frozen=True, slots=True)
