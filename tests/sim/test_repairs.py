@@ -98,3 +98,12 @@ def test_one_failing_database_causes_no_failover_that_loses_data(hook: str, monk
     hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
     monkeypatch.setattr(host, "NO_FEATURES", replace(NO_FEATURES, **hooks))
     assert list_steps(simulate("at 1500 defect n1 database process for 25000")) == []
+
+
+@pytest.mark.parametrize("hook", ["list_unlogged_files", "list_slots_not_ready"])
+def test_failing_heartbeat_causes_no_failover_that_loses_data(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
+    monkeypatch.setattr(host, "NO_FEATURES", replace(NO_FEATURES, **hooks))
+    result = simulate("at 1500 defect n1 commit host for 25000")
+    assert (list_steps(result), result.failovers) == ([], 0)
+    assert "could lose unlogged tables or slots" in join_alarms(result)

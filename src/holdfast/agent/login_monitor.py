@@ -48,8 +48,10 @@ class LoginMonitor:
         self.working_databases: tuple[str, ...] = ()
         """The databases that fail on another node, and not here."""
         self.accepts_other_logins = False
+        self.has_commit_error = False
+        """Set by the caller while the heartbeat fails."""
         self.is_failover_lossless = False
-        """While logins to a primary fail: True if a promotion would keep its unlogged tables and logical slots."""
+        """While logins or commits fail: True if a promotion would keep the primary's unlogged tables and slots."""
 
     def reset(self) -> None:
         """Discard the results, because a repair may have changed them."""
@@ -87,7 +89,7 @@ class LoginMonitor:
         working = [name for name in dict.fromkeys(names) if name in self._databases and await self._test(name, o)]
         self.working_databases = tuple(name for name in working if name in requested)
         self.accepts_other_logins = DATABASE in working
-        self.is_failover_lossless = bool(self._suspects) and await self._check_failover(o)
+        self.is_failover_lossless = (bool(self._suspects) or self.has_commit_error) and await self._check_failover(o)
 
     async def _check_failover(self, o: Observation) -> bool:
         if o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY:

@@ -50,12 +50,14 @@ class RepairMonitor:
         codes = frozenset(finding.code for finding in self._findings.current)
         # Once the server is stopped for a step, it is too late for that check.
         rehearsals = build_report().rehearsals if self._ladder.symptom is not None and not is_stopped else None
+        heartbeat = health.local_heartbeat if health.local_heartbeat.error else health.quorum_heartbeat
+        self.logins.has_commit_error = heartbeat.error is not None
         return RepairEvidence(
             login_errors=dict(self.logins.errors),
             working_databases=self.logins.working_databases,
             accepts_other_logins=self.logins.accepts_other_logins,
             is_failover_lossless=self.logins.is_failover_lossless,
-            heartbeat=health.local_heartbeat if health.local_heartbeat.error else health.quorum_heartbeat,
+            heartbeat=heartbeat,
             finding_codes=codes,
             is_replay_busy=not codes.isdisjoint(STALLS) and await self._server.is_replay_busy(),
             could_start=rehearsals is None or all(f.kind != RehearsalKind.START for f in rehearsals.failures),

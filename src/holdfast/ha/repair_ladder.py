@@ -63,7 +63,7 @@ class RepairBlocker(Enum):
     HOST = "the node has a fault of its configuration or its host, which must be corrected first"
     NO_SOURCE = "this node cannot log in to a working primary"
     QUORUM = "the quorum cannot do without this standby"
-    NO_FAILOVER = "other databases work, and a failover needs the operator or could lose unlogged tables or slots"
+    NO_FAILOVER = "other databases may work, and a failover needs the operator or could lose unlogged tables or slots"
     ONLY_COPY = "its WAL cannot be read, and may have commits that the primary lacks"
     EXHAUSTED = "the previous repairs have not helped"
 
@@ -175,9 +175,14 @@ def _is_needed_by_quorum(case: RepairCase) -> bool:
 def _risks_working_databases(case: RepairCase) -> bool:
     """Return whether the databases that still work would lose data, or depend on another start of this primary."""
     is_partial = case.symptom is Symptom.LOGIN and case.evidence.accepts_other_logins
-    if case.step is not RepairStep.REPLACE or case.has_begun or not is_partial:
+    if case.step is not RepairStep.REPLACE or case.has_begun:
         return False
-    if not case.evidence.is_failover_lossless or UNLOGGED_TABLES in case.evidence.finding_codes:
+    may_lose_data = not case.evidence.is_failover_lossless or UNLOGGED_TABLES in case.evidence.finding_codes
+    if case.symptom is Symptom.COMMIT:  # the damage may be confined to the heartbeat's table
+        return may_lose_data
+    if not is_partial:
+        return False
+    if may_lose_data:
         return True
     o = case.o
     others = find_available_members(o, case.state, o.now_ms - max_report_age_ms(o.timeouts))
