@@ -264,10 +264,10 @@ class Agent:
             if not self._is_leaving:
                 self._lease_keeper.end_prolongation()
 
-    async def switch_over_for_shutdown(self) -> None:
+    async def switch_over_for_shutdown(self, *, force: bool) -> None:
         """Start a switchover if this is the primary and a standby is eligible, and wait until its switchover ends.
 
-        Raises `TimeoutError` when the voters would cancel it.
+        ``force`` accepts the loss of unlogged rows and slots. Raises `TimeoutError` when the voters would cancel it.
         """
         o = self._last_observation
         interval_s = self._timeouts.busy_loop_interval_ms / 1000
@@ -275,7 +275,7 @@ class Agent:
             return
         if o.cluster_state.phase is EpochPhase.STANDBY:
             return
-        await self._start_shutdown_switchover()
+        await self._start_shutdown_switchover(force=force)
         wait = Wait.fixed(switchover_timeout_ms(o) / 1000, poll_s=interval_s)
         if not await wait.until(lambda: not self._is_switching_over() or self.policy.paused):
             raise TimeoutError
@@ -284,7 +284,7 @@ class Agent:
         state = self._dcs_cache.cluster_state
         return state is not None and state.switchover_target is not None
 
-    async def _start_shutdown_switchover(self) -> None:
+    async def _start_shutdown_switchover(self, *, force: bool) -> None:
         """Request a switchover, and repeat that while the agents may be changing to another member of etcd."""
         wait = Wait(self._timeouts.shutdown_dcs_timeout_ms / 1000, poll_s=self._timeouts.min_retry_delay_ms / 1000)
         limit_s = max(1, self._timeouts.shutdown_switchover_timeout_ms // 4000)  # the checkpoints need the rest
@@ -298,9 +298,12 @@ class Agent:
             started = False
             message = "etcd is unavailable"
             if self._dcs_cache.connected:
+                loss = await self.control.describe_unlogged_loss() if force else None
                 started, message = await self.control.switchover(
-                    None, self.control.select_shutdown_target, force=True, lose_slots=True, drain=drain
+                    None, self.control.select_shutdown_target, force=force, lose_slots=force, drain=drain
                 )
+                if started and loss is not None:
+                    self.event_log.record("switchover.forced", self.epoch, reason=loss)
             if started or wait.has_expired() or not is_switchover_worth_retrying(o):
                 log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
                 return

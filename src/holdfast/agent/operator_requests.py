@@ -346,6 +346,25 @@ class ClusterControl:
             "Run ALTER TABLE ... SET LOGGED, or run the switchover with --force to lose their contents"
         )
 
+    async def describe_unlogged_loss(self) -> str | None:
+        """Describe the unlogged relations that a change of the primary would, or might, empty."""
+        try:
+            names = await self._features.list_unlogged_tables()
+        except PostgresError as error:
+            return f"any unlogged tables, which could not be listed: {error}"
+        return f"unlogged tables or sequences {format_names(names)}" if names else None
+
+    async def describe_failover_loss(self) -> str | None:
+        """Describe the data that a failover from the local server could lose, although a clean restart keeps it."""
+        state = self.cluster_state
+        if state is None or state.has_sole_copy or not self.is_leader():
+            return None
+        for node in state.data_nodes:
+            is_candidate = node != state.committed.leader.node and self.policy().is_promotable(node)
+            if is_candidate and (problems := await self._features.list_slots_not_ready(node)):
+                return "; ".join(problems)
+        return await self.describe_unlogged_loss()
+
     async def _prepare_stop(self, epoch: int) -> None:
         """Shorten the outage: write dirty buffers, and announce the switchover so that proxies close idle sessions."""
         await self._server.checkpoint()

@@ -32,6 +32,8 @@ log = structlog.get_logger(__name__)
 
 VoterSettings = NodeSettings | WitnessSettings
 
+RESTART_SIGNAL: Final = signal.SIGUSR2
+"""The unit's ``RestartKillSignal``, which systemd sends instead of SIGTERM if it will start another agent."""
 _RELOADABLE: Final = ("postgres.parameters", "postgres.hba", "postgres.bin_dir", "fencing.command", "hooks.")
 """Prefixes of the settings that SIGHUP applies."""
 _IDENTITY: Final = frozenset(
@@ -44,7 +46,7 @@ _STOP_AND_START_HINT: Final = "Stop the service and start it again, which also r
 
 
 class ProcessControl:
-    """Handler of SIGHUP, SIGTERM and SIGINT, and of requests to restart the process while PostgreSQL keeps running.
+    """Handler of signals, and of requests to restart the process while PostgreSQL keeps running.
 
     ``read_settings`` reads the configuration file, and raises `ConfigurationError`.
     """
@@ -69,7 +71,8 @@ class ProcessControl:
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGINT, self._stop)
-        loop.add_signal_handler(signal.SIGTERM, lambda: self._start_task(self._switch_over_and_stop()))
+        loop.add_signal_handler(signal.SIGTERM, lambda: self._start_task(self._switch_over_and_stop(is_restart=False)))
+        loop.add_signal_handler(RESTART_SIGNAL, lambda: self._start_task(self._switch_over_and_stop(is_restart=True)))
         daemon.handle_sighup(lambda: self._start_task(self._reload_on_signal()))
 
     def _start_task(self, work: Coroutine[Any, Any, object]) -> None:
@@ -82,19 +85,43 @@ class ProcessControl:
         self.should_reexecute = False
         self.voter.stop()
 
-    async def _switch_over_and_stop(self) -> None:
-        """Hand the primary role over, if this node has it, and stop. A second SIGTERM ends the wait."""
+    async def _switch_over_and_stop(self, *, is_restart: bool) -> None:
+        """Hand the primary role over, if this node has it, and stop. A second signal ends the wait.
+
+        A stop forces the switchover, because the failover that would follow loses the same data.
+        """
         is_repeated = self._is_stopping
         self._is_stopping = True
         systemd.notify_stopping()
+        has_left = False
         try:
             if isinstance(self.voter, Agent) and not (is_repeated or self.should_reexecute):
-                async with asyncio.timeout(self.settings.timeouts.shutdown_switchover_timeout_ms / 1000):
-                    await self.voter.switch_over_for_shutdown()
+                await self._switch_over(self.voter, force=not is_restart)
+                has_left = is_restart and await self._leave_to_keep_data(self.voter)
+        finally:
+            if not has_left:
+                self._stop()
+
+    async def _switch_over(self, agent: Agent, *, force: bool) -> None:
+        try:
+            async with asyncio.timeout(self.settings.timeouts.shutdown_switchover_timeout_ms / 1000):
+                await agent.switch_over_for_shutdown(force=force)
         except TimeoutError:
             log.warning("shutdown.switchover_timed_out")
-        finally:
-            self._stop()
+
+    async def _leave_to_keep_data(self, agent: Agent) -> bool:
+        """Leave the primary to the next agent if the failover after its stop could lose data. Return True then."""
+        loss = await agent.control.describe_failover_loss()
+        if loss is None:
+            return False
+        try:
+            async with agent.prolong_lease():
+                agent.event_log.record("restart.refused", agent.epoch, reason=loss)
+                agent.leave()
+        except HoldfastError as error:  # the server would be killed when its lease expires
+            log.warning("shutdown.lease_not_prolonged", error=str(error))
+            return False
+        return True
 
     async def _read_changes(self) -> tuple[VoterSettings, list[str]]:
         requested = await asyncio.to_thread(self._read_settings)

@@ -84,7 +84,8 @@ def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
     """Run the agent that manages one PostgreSQL server.
 
     SIGHUP reloads the file. SIGTERM stops the agent and its server, after a switchover if that is the primary. SIGINT
-    stops them without a switchover.
+    stops them without a switchover. SIGUSR2 acts like SIGTERM, but leaves a primary running for the next agent if
+    unlogged tables or logical slots would be lost.
     """
     daemon.defer_sighup()
     from holdfast.core.config.settings import NodeSettings

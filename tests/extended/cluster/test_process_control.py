@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.agent.persistent_state import STATE_FILE
+from holdfast.agent.process_control import RESTART_SIGNAL
 from holdfast.cluster.ops.restart import restart_agents, restart_rolling
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import NEW_BINARIES
@@ -139,6 +140,33 @@ async def test_sigterm_makes_the_primary_switch_over_first(cluster: LocalCluster
     after = await read_cluster_state(cluster)
     assert after.committed.leader.node != leader
     assert after.epoch == before.epoch + 1
+
+
+async def test_unit_restart_keeps_unlogged_rows_and_stop_reports_their_loss(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
+    leader = before.committed.leader.node
+    server = postmaster(cluster, leader)
+
+    async def signal_agent(number: signal.Signals) -> None:
+        agent = process_of(cluster, leader)
+        agent.send_signal(number)
+        await wait_until_dead(agent)
+        await wait_until_healthy(cluster)
+
+    async with await connect(await cluster.direct_dsn(leader)) as session:
+        await session.execute("CREATE UNLOGGED TABLE carts AS SELECT 1")
+        await signal_agent(RESTART_SIGNAL)
+        assert (await read_cluster_state(cluster)).epoch == before.epoch
+        assert is_alive(server)
+        assert await (await session.execute("TABLE carts")).fetchall() == [(1,)]
+    await signal_agent(signal.SIGTERM)
+    (event,) = [event for event in await cluster.events() if event.kind == "switchover.forced"]
+    assert "app.public.carts" in str(event.detail["reason"])
+    leader = await current_leader(cluster)
+    async with await connect(await cluster.direct_dsn(leader)) as session:
+        await session.execute("DROP TABLE carts")
+    await signal_agent(RESTART_SIGNAL)
+    assert await current_leader(cluster) != leader
 
 
 async def test_rolling_restart_starts_binaries_that_were_moved_or_replaced(
