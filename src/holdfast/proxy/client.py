@@ -47,12 +47,14 @@ from holdfast.core.pgwire.startup import (
 from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.session import SERVER_PARAMETERS, AdminConsole
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
+from holdfast.proxy.endpoint.auth_query import LookupSource
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.error_counter import ErrorCounter, LoginSource
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
 from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
-from holdfast.proxy.errors import build_pinned_session_error
+from holdfast.proxy.endpoint.provisional_login import ProvisionalLogin
+from holdfast.proxy.errors import build_pinned_session_error, build_unverified_login_error
 from holdfast.proxy.net.dead_peer import probe_peer
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
@@ -151,7 +153,7 @@ class ProxyClient(asyncio.Protocol):
     __slots__ = (
         *("__weakref__", "_address", "_buffer", "_can_restart_login", "_cancel_task", "_context", "_credentials"),
         *("_data_future", "_endpoint", "_is_lost", "_is_paused", "_login_version", "_may_send_ahead"),
-        *("_must_restart_login", "_preamble", "_steps", "_task", "_transport", "_user"),
+        *("_must_restart_login", "_preamble", "_provisional", "_steps", "_task", "_transport", "_user"),
         *("connected_at_s", "output", "session", "timer"),
     )
 
@@ -173,6 +175,7 @@ class ProxyClient(asyncio.Protocol):
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self._credentials: ServerCredentials | None = None  # likewise for the other methods
         self._login_version: str | None = None
+        self._provisional: ProvisionalLogin | None = None  # until the session takes it over
         self.session: ClientHandler | None = None
         self.connected_at_s = time.time()
         self.output: ByteSink = self
@@ -352,6 +355,7 @@ class ProxyClient(asyncio.Protocol):
         self.restart_login()
         if isinstance(old, Session) and data is not None:
             session = create_session(self, self._endpoint, old.login, old.process_id, old.cancel_key)
+            session.provisional_login = old.provisional_login
             copy_session_state(old, session)
             self._activate_session(session, None, dict(old.reported_parameters))
             session.apply_route_setting()
@@ -578,7 +582,12 @@ class ProxyClient(asyncio.Protocol):
         users = self._context.users
         if login.database == CONSOLE_DATABASE and users.console_users and login.user in users.console_users:
             return users.console_users
-        self._login_version = await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
+        source, self._login_version = await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
+        is_cached = source is LookupSource.CACHE
+        # A standby would itself admit the client to what it has replayed.
+        needs_primary = self._endpoint.kind is EndpointKind.WRITE and login.database != CONSOLE_DATABASE
+        is_provisional = is_cached or (source is LookupSource.STANDBY and needs_primary)
+        self._provisional = ProvisionalLogin(login, self._login_steps, is_cached) if is_provisional else None
         return users
 
     def _select_rule(self, attempt: LoginAttempt) -> HbaRule:
@@ -658,6 +667,9 @@ class ProxyClient(asyncio.Protocol):
         elif method != "cert":
             await self._authenticate_with_scram(login, users)
         self._may_send_ahead = True
+        if self._provisional is not None:
+            self._provisional.match = attempt, rule
+            self._provisional.credentials = replace(credentials, pauses={})  # later clients change the original
         if method != "scram-sha-256" or rule.needs_certificate:
             self._credentials = users.share_credentials(login.parameters, credentials)
 
@@ -722,12 +734,16 @@ class ProxyClient(asyncio.Protocol):
             ) from None
         self.write(m.authentication(m.AUTH_SASL_FINAL, final))
         users.add_keys(login.user, scram.get_keys())
+        if self._provisional is not None:
+            self._provisional.keys = scram.get_keys()
 
     async def _start_session(self, login: StartupMessage) -> None:
         """Complete the login, with parameters from a server or, if none is needed or available, from the cache."""
         context = self._context
         process_id, secret = context.issue_cancel_key(login)
         if login.database == CONSOLE_DATABASE:
+            if self._provisional is not None:
+                await self._provisional.replace_cached(self._endpoint)
             console = context.admin_console.open_session(self, login, process_id, secret)
             self._send_login_response(SERVER_PARAMETERS, process_id, secret)
             self._attach_handler(console)
@@ -745,8 +761,16 @@ class ProxyClient(asyncio.Protocol):
         key = (self._endpoint.kind, tuple(sorted(key_parameters.items())))
         cached_parameters = context.get_cached_parameters(key)
         candidate = self._consider_reuse(session)
-        server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
         needs_server = cached_parameters is None or (session.pool is None and self._endpoint.can_serve())
+        if (provisional := self._provisional) is not None:
+            if cached_parameters is None:
+                await provisional.verify(self._endpoint, session)
+            elif not (needs_server and await provisional.try_verify(self._endpoint)):
+                if session.read_router is not None:
+                    await provisional.replace_cached(self._endpoint)
+                session.provisional_login = provisional
+                needs_server = False
+        server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
         if server is None and needs_server:
             with contextlib.suppress(ServerUnavailableError):
                 server = await self._endpoint.acquire(session, once=cached_parameters is not None, is_login=True)
@@ -772,6 +796,8 @@ class ProxyClient(asyncio.Protocol):
     def _consider_reuse(self, session: Session) -> ReuseCandidate | None:
         """Return None unless the lookup for this login has covered all that the primary would check and apply."""
         endpoint = self._endpoint
+        if self._provisional is not None:
+            return None
         if self._login_version is None or self._credentials is not None or session.pool is not None:
             return None
         # A client that delays its password must not outlast a change of its role.
@@ -784,6 +810,14 @@ class ProxyClient(asyncio.Protocol):
         """Complete the login with a walsender of its own, so that the server checks the role's privileges."""
         sessions = self._context.replication
         server = await sessions.connect(login)
+        try:
+            if self._provisional is not None and not await self._provisional.try_verify(self._endpoint):
+                raise HoldFailedError(
+                    build_unverified_login_error(self._endpoint.settings.timeouts.server_connect_timeout_ms)
+                )
+        except BaseException:
+            server.close()
+            raise
         process_id, secret = self._context.issue_cancel_key(login, server)
         session = ReplicationSession(sessions, self, server, login, process_id, secret)
         self._send_login_response(dict(server.parameters), process_id, secret, server.login_notices)
@@ -795,7 +829,7 @@ class ProxyClient(asyncio.Protocol):
         self.session = session
         self.timer = session.timer
         self._task = self._data_future = None  # saves memory on idle connections
-        self._steps = None
+        self._steps = self._provisional = None
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket
             session.attach_socket(self._transport.socket)

@@ -215,6 +215,11 @@ def build_auth_query_error() -> m.ErrorReport:
     return m.fatal("28000", "could not run authentication query", hint=hint)
 
 
+def build_unverified_login_error(hold_timeout_ms: int) -> m.ErrorReport:
+    text = f"could not verify the session's login within {hold_timeout_ms} ms"
+    return _build_retryable_error(CANNOT_CONNECT_NOW, text, "Check that the proxy can reach the primary's agent.")
+
+
 def build_hold_limit_error(limit: int) -> m.ErrorReport:
     text = f"no server is available, and the limit of {limit} waiting clients has been reached"
     return _build_retryable_error(CANNOT_CONNECT_NOW, text)

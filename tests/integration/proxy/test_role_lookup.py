@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import psycopg
 import pytest
@@ -73,7 +74,7 @@ async def agent(cluster: Cluster, shared_primary: Server) -> AsyncIterator[Agent
     await route.http.stop()
     await route.session.close()
     (shared_primary.data / "pg_hba.conf").write_text(hba)
-    shared_primary.query("drop role if exists newcomer, team, staff")
+    shared_primary.query("drop role if exists newcomer, team, staff; select pg_reload_conf()")
 
 
 async def log_in(cluster: Cluster, **options: Any) -> None:
@@ -205,3 +206,58 @@ async def test_slow_agent_gets_more_time_for_each_retry(agent: AgentRoute, monke
         assert await client.fetch("newcomer", "auth", 100, retry=True) == role
     finally:
         await client.close()
+
+
+@pytest.mark.parametrize("read", [False, True])
+@pytest.mark.parametrize("change", ["password 'second'", "nologin", "valid until '2001-01-01'"])
+async def test_cached_login_gets_no_pooled_connection_while_lookups_fail(
+    agent: AgentRoute, cluster: Cluster, change: str, read: bool
+) -> None:
+    await agent.start_proxy(pool_mode="transaction")
+    await log_in(cluster, read=read, **NEWCOMER)
+    await agent.http.stop()
+    await log_in(cluster, read=read, **NEWCOMER)
+    agent.server.query(f"alter role newcomer {change}")
+    with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+        await log_in(cluster, read=read, **NEWCOMER)
+
+
+@pytest.mark.parametrize("change", ["none", "password", "rule"])
+async def test_cached_login_is_looked_up_again_before_its_first_statement(
+    agent: AgentRoute, cluster: Cluster, change: str
+) -> None:
+    await agent.start_proxy(pool_mode="transaction")
+    await log_in(cluster, **NEWCOMER)
+    if change == "password":
+        agent.server.query("alter role newcomer password 'second'")
+    elif change == "rule":
+        agent.prepend_rules("host all newcomer all reject")
+    with patch.object(agent.reader, "read", side_effect=web.HTTPServiceUnavailable):
+        client = await cluster.connect(**NEWCOMER)
+    async with client:
+        if change == "password":  # this gives the proxy the keys of the new password
+            await log_in(cluster, **NEWCOMER | {"password": "second"})
+        if change == "none":
+            assert await fetch(client, "select current_user") == "newcomer"
+        else:
+            with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+                await fetch(client, "select current_user")
+
+
+@pytest.mark.parametrize("is_trusted", [False, True])
+async def test_lagging_standby_does_not_admit_an_old_password_to_the_primary(
+    agent: AgentRoute, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_trusted: bool
+) -> None:
+    proxy = await agent.start_proxy(pool_mode="transaction", hold_timeout_ms=2000)
+    await log_in(cluster, **NEWCOMER)
+    monkeypatch.setattr(agent.reader, "read", AsyncMock(return_value=await agent.reader.read("newcomer")))
+    await cluster.record(agent.server, NodeState.PRIMARY, 1)  # with an agent URL that refuses connections
+    await agent.publish("n2", NodeState.STANDBY)
+    await until(lambda: len(proxy.routing.list_servers()) == 2)
+    agent.server.query("alter role newcomer password 'second'")
+    if is_trusted:  # a login to the server then proves nothing
+        agent.prepend_rules("host all newcomer all trust")
+        ((loaded, _),) = agent.server.query("select pg_conf_load_time()::text, pg_reload_conf()")
+        agent.server.wait_for(f"select pg_conf_load_time() > '{loaded}'")
+    with pytest.raises(psycopg.OperationalError, match="could not verify" if is_trusted else "authentication failed"):
+        await log_in(cluster, **NEWCOMER)

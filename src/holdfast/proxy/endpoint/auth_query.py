@@ -2,16 +2,18 @@
 
 The query runs at every login, because a SCRAM exchange that began with an outdated salt cannot be restarted. Logins
 that are waiting when the query is sent share its result. Cached credentials are used only if the query cannot run, so
-that recent users can log in during a failover.
+that recent users can log in during a failover. Such a login is verified later (`provisional_login`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, Protocol
+from enum import Enum, auto
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 
@@ -33,8 +35,9 @@ from holdfast.proxy.pool.registry import PoolManager
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.session_state import ReplayStep
-from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
@@ -44,6 +47,23 @@ Rows = list[list[bytes | None]]
 MAX_ATTEMPTS: Final = 3
 """Attempts per query if the server is lost. The limit exists because the query itself may crash the server."""
 _APPLICATION_NAME: Final = "holdfast logins"
+
+
+class LookupSource(Enum):
+    """The origin of the credentials with which a client is authenticated."""
+
+    CURRENT = auto()
+    """The primary, an authentication query on a server of the client's port, or the users file."""
+    STANDBY = auto()
+    """An agent whose server may lack the latest changes."""
+    CACHE = auto()
+
+
+class LookupResult(NamedTuple):
+    """The origin of a user's credentials, and the `RoleLookup.login_version` if an agent has answered."""
+
+    source: LookupSource
+    login_version: str | None = None
 
 
 class ConnectionProvider(Protocol):
@@ -58,6 +78,7 @@ class ConnectionProvider(Protocol):
     @property
     def kind(self) -> str: ...
     def can_serve(self) -> bool: ...
+    def is_lease_expired(self) -> bool: ...
     async def acquire(self, requester: ServerRequester) -> ServerConnection: ...
     def get_drop_reason(self, server: ServerConnection) -> str | None: ...
     def record_wait_timeout(self, pool: Pool | None, traffic_class: str) -> ErrorReport: ...
@@ -96,6 +117,7 @@ class _PendingAuthQuery:
     waiter_count = 0
     is_running = False
     role: RoleLookup | None = None
+    source = LookupSource.CACHE
 
 
 class AuthQueryRunner:
@@ -105,6 +127,8 @@ class AuthQueryRunner:
         self._endpoint = endpoint
         self.agents = RoleLookupClient(endpoint.routing)
         self._unsent: dict[str, _PendingAuthQuery] = {}
+        self._confirmations: dict[tuple[str, str], tuple[float, asyncio.Task[RoleLookup | None]]] = {}
+        """The running requests of `refresh_from` by agent and user, with the monotonic time of their creation."""
         self._requester: _AuthRequester | None = None  # keeps the weakly referenced pool alive
         self._last_error = ""
         self._log_limit = LogRateLimiter()
@@ -116,28 +140,66 @@ class AuthQueryRunner:
         return self._endpoint.settings.proxy.looks_up_users
 
     async def close(self) -> None:
+        await cancel_and_wait(*(task for _, task in self._confirmations.values()))
         await self.agents.close()
 
-    async def refresh_user(self, name: str, login_steps: LoginSteps) -> str | None:
-        """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`.
+    async def refresh_user(self, name: str, login_steps: LoginSteps, *, uses_cache: bool = True) -> LookupResult:
+        """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
+        while True:
+            result = await self._refresh_user(name, login_steps, uses_cache)
+            if uses_cache or result.source is not LookupSource.CACHE:
+                return result
 
-        Return the `RoleLookup.login_version`, if an agent was asked after this call began. It is never cached.
-        """
+    async def refresh_from(self, target: ServerTarget, name: str, since_s: float, timeout_ms: int) -> bool:
+        """Update a user's credentials with an answer of one server's agent from after ``since_s``, if it gives one."""
+        url = self.agents.find_url(target)
+        if not url or self.agents.is_slow(url):
+            return False
+        key = url, name
+        created_s, task = self._confirmations.get(key, (-math.inf, None))
+        if task is None or created_s <= since_s:
+            task = asyncio.create_task(self._fetch_from(url, name, timeout_ms), name="login-confirmation")
+            self._confirmations[key] = time.monotonic(), task
+            task.add_done_callback(lambda _: self._confirmations.pop(key, None))
+        role = await asyncio.shield(task)
+        if role is not None:
+            self._store(name, role)
+        return role is not None
+
+    async def _fetch_from(self, url: str, name: str, timeout_ms: int) -> RoleLookup | None:
+        token = self._endpoint.routing.auth_token or ""
+        with suppress(RoleLookupError):
+            async with self._slots[True]:
+                return await self.agents.fetch(name, token, timeout_ms, retry=False, url=url)
+        return None
+
+    def _store(self, name: str, role: RoleLookup) -> None:
+        users = self._endpoint.users
+        users.hba_rules = role.hba_rules
+        if users.get_access(name) is not role.access:
+            valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
+            with suppress(ConfigurationError):  # logged by `_run_query`
+                users.update_queried_user(name, role.secret, valid_until_s, role.access)
+
+    async def _refresh_user(self, name: str, login_steps: LoginSteps, uses_cache: bool) -> LookupResult:
+        """Run or join a query. One that another login has started may fall back to the cache in any case."""
         users = self._endpoint.users
         proxy = self._endpoint.settings.proxy
         if not self.is_enabled:
             users.clear_cache()
-            return None
+            return LookupResult(LookupSource.CURRENT)
         routing = self._endpoint.routing
         users.seed_mock_auth(proxy.auth_user or "", routing.auth_token)
         can_query = self._endpoint.can_serve() and not self._endpoint.databases.is_switching
         can_ask = can_query if routing.auth_token is None else routing.get_primary() is not None
-        if name in users or (self._is_cached(name) and not can_ask):
-            return None
+        if name in users:
+            return LookupResult(LookupSource.CURRENT)
+        if uses_cache and self._is_cached(name) and not can_ask:
+            return LookupResult(LookupSource.CACHE)
         query = self._unsent.get(name)
         if query is None:
             query = self._unsent[name] = _PendingAuthQuery()
-            query.task = asyncio.create_task(self._run_query(name, query, login_steps), name="auth-query")
+            query.task = asyncio.create_task(self._run_query(name, query, login_steps, uses_cache), name="auth-query")
         query.waiter_count += 1
         try:
             await asyncio.shield(query.task)
@@ -149,15 +211,11 @@ class AuthQueryRunner:
         await login_steps.wait()  # one result may wake many logins
         role = query.role
         if role is None:
-            return None
+            return LookupResult(query.source)
         # An older answer may have arrived since. The server would not refuse its password, because the proxy
         # logs in with the keys of another client, or reuses a connection.
-        users.hba_rules = role.hba_rules
-        if users.get_access(name) is not role.access:
-            valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
-            with suppress(ConfigurationError):  # logged by `_run_query`
-                users.update_queried_user(name, role.secret, valid_until_s, role.access)
-        return role.login_version
+        self._store(name, role)
+        return LookupResult(query.source, role.login_version)
 
     def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
@@ -184,9 +242,9 @@ class AuthQueryRunner:
         if self._unsent.get(name) is query:
             del self._unsent[name]
 
-    async def _run_query(self, name: str, query: _PendingAuthQuery, login_steps: LoginSteps) -> None:
+    async def _run_query(self, name: str, query: _PendingAuthQuery, login_steps: LoginSteps, uses_cache: bool) -> None:
         await login_steps.wait()  # lets simultaneous logins join this query
-        is_cached = self._is_cached(name)
+        is_cached = uses_cache and self._is_cached(name)
         timeouts = self._endpoint.settings.timeouts
         token = self._endpoint.routing.auth_token
         access = None
@@ -198,6 +256,7 @@ class AuthQueryRunner:
                 query.is_running = True
                 if token is None:
                     secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))
+                    query.source = LookupSource.CURRENT
                 else:
                     self._mark_sent(name, query)
                     timeout_ms = timeouts.server_connect_timeout_ms
@@ -205,6 +264,7 @@ class AuthQueryRunner:
                     secret = role.secret
                     access = role.access
                     query.role = role
+                    query.source = self._classify_answer()
                     valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
                     self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:
@@ -227,6 +287,11 @@ class AuthQueryRunner:
             self._log_limit.write(
                 log.warning, "auth_query.unusable_secret", port=self._endpoint.kind, reason=str(error)
             )
+
+    def _classify_answer(self) -> LookupSource:
+        primary = self._endpoint.routing.get_primary()
+        is_primary = primary is not None and primary.api_url == self.agents.last_url
+        return LookupSource.CURRENT if is_primary and not self._endpoint.is_lease_expired() else LookupSource.STANDBY
 
     async def _fetch_rows(self, name: str, query: _PendingAuthQuery) -> Rows:
         """Run the query. Raises `HoldFailedError`, `ServerRefusedError`, or `ServerUnavailableError` if it fails."""

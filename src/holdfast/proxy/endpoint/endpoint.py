@@ -299,11 +299,11 @@ class Endpoint:
 
     def has_target(self) -> bool:
         """Return whether the cluster state provides a server for this port."""
-        return bool(self._list_targets())
+        return bool(self.list_targets())
 
     def has_reachable_target(self) -> bool:
         """Return whether there is a target server whose circuit breaker is closed."""
-        return any(map(self.breakers.is_closed, self._list_targets()))
+        return any(map(self.breakers.is_closed, self.list_targets()))
 
     def can_serve(self) -> bool:
         """Return whether there is a target server and the last connection attempt did not fail."""
@@ -326,7 +326,7 @@ class Endpoint:
         primary = self.routing.get_primary()
         return None if primary is not None and primary.is_remote and not self.lease_deadline.is_valid() else primary
 
-    def _list_targets(self) -> list[ServerTarget]:
+    def list_targets(self) -> list[ServerTarget]:
         """Return the servers to try, best first. Lagging standbys and those with an open circuit breaker come last."""
         primary = self._get_primary()
         if self.kind is EndpointKind.WRITE:
@@ -341,7 +341,7 @@ class Endpoint:
 
     def find_caught_up_targets(self, position: EpochLsn) -> list[ServerTarget]:
         """Return the servers that are known to have a position, the best first."""
-        return [target for target in self._list_targets() if self.replicas.has_replayed(target, position)]
+        return [target for target in self.list_targets() if self.replicas.has_replayed(target, position)]
 
     async def find_snapshot_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[ServerTarget]:
         """Return the servers on which a session with these startup ``parameters`` can import a snapshot."""
@@ -360,7 +360,7 @@ class Endpoint:
                         server.close()
                     exporters.append(target)
 
-        targets = self._list_targets()
+        targets = self.list_targets()
         await asyncio.gather(*map(try_import, targets))
         return [target for target in targets if target in exporters]
 
@@ -373,6 +373,20 @@ class Endpoint:
             with suppress(ServerFullError, CredentialsRefusedError):
                 return await self._try_while_routed(target, requester, preconnect)
         return None
+
+    async def try_login(
+        self, target: ServerTarget, parameters: dict[str, str], users: UserRegistry, timeout_ms: int
+    ) -> bool:
+        """Log in and out, and return whether the server has demanded a password. Raises as `log_in` does."""
+        async with self._get_connect_slots(parameters):
+            server = await log_in(self.reactor, target, parameters, users, timeout_ms)
+            try:
+                with suppress(TimeoutError):  # the session may need this backend's place under a connection limit
+                    async with asyncio.timeout(timeout_ms / 1000):
+                        await server.log_out()
+            finally:
+                server.close()
+        return server.has_sent_proof
 
     async def resume(self, server: ServerConnection, requester: ServerRequester) -> ServerConnection | None:
         """Update a parked connection with the session's state, or close it. Raises `ServerRefusedError`."""
@@ -453,7 +467,7 @@ class Endpoint:
         if self.databases.is_database_paused(database):
             return build_database_paused_error(database, hold_timeout_ms)
         pauses = self.users.get_credentials({"user": user, "database": database}).pauses
-        nodes = [target.node for target in self._list_targets()] if pauses and self.can_serve() else []
+        nodes = [target.node for target in self.list_targets()] if pauses and self.can_serve() else []
         if nodes and all(node in pauses for node in nodes):
             return build_credentials_refused_error(pauses[nodes[0]].refusal)
         queue_timeout_ms = min(hold_timeout_ms, self.admission.queue_timeout_ms(traffic_class))
@@ -571,7 +585,7 @@ class Endpoint:
         delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while True:
             version = self.routing.version
-            async with self._first_attempt_latch.attempt(version if hold.is_held and self._list_targets() else None):
+            async with self._first_attempt_latch.attempt(version if hold.is_held and self.list_targets() else None):
                 server = await self._try_all_targets(requester, preconnect)
             if server is not None:
                 return server
@@ -587,7 +601,7 @@ class Endpoint:
                 primary = self.routing.get_primary()  # if it is remote, the read lease may arrive after the state
                 is_awaited = primary is not None and primary.is_remote and self.is_lease_expired()
                 preconnect.start(primary if is_awaited else self.routing.get_candidate(), requester.server_parameters)
-            pause_s = delay_ms / 1000 if self._list_targets() else None
+            pause_s = delay_ms / 1000 if self.list_targets() else None
             try:
                 async with asyncio.timeout(pause_s):
                     await self.routing.wait_changed()
@@ -601,7 +615,7 @@ class Endpoint:
         version = self.routing.version
         limit_error = None
         self._round_robin_index += 1
-        for target in self._list_targets():
+        for target in self.list_targets():
             current = requester.server
             if (
                 current is not None
@@ -639,13 +653,13 @@ class Endpoint:
         attempt_task = asyncio.create_task(self._try_target(target, requester, preconnect))
         server: ServerConnection | None = None
         try:
-            while not attempt_task.done() and target in self._list_targets():
+            while not attempt_task.done() and target in self.list_targets():
                 change_task = asyncio.create_task(self.routing.wait_changed())
                 try:
                     await asyncio.wait((attempt_task, change_task), return_when=asyncio.FIRST_COMPLETED)
                 finally:
                     change_task.cancel()
-            if attempt_task.done() and target in self._list_targets():
+            if attempt_task.done() and target in self.list_targets():
                 server = attempt_task.result()
         finally:
             if server is None:
@@ -716,7 +730,7 @@ class Endpoint:
     async def probe_servers(self) -> None:
         """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""
         async for _ in schedule.every(ProxyTimeouts.server_probe_interval_ms / 1000):
-            targets = [t for t in self._list_targets() if not self.breakers.is_closed(t)]
+            targets = [t for t in self.list_targets() if not self.breakers.is_closed(t)]
             if targets:
                 await asyncio.gather(*map(self._probe, targets))
             else:

@@ -31,6 +31,7 @@ from holdfast.core.model.role_lookup import (
 from holdfast.core.model.session_options import build_parameters
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.certificates import parse_client_name
+from holdfast.core.pgwire.md5 import MD5_SALT_BYTES, compute_md5_response
 from holdfast.proxy.endpoint.auth_query import ConnectionProvider
 from holdfast.proxy.endpoint.client_trust import ClientTrustCache
 from holdfast.proxy.endpoint.holds import HoldFailedError
@@ -114,6 +115,26 @@ class LoginVerifier:
         """Check a client's response, and return the role's MD5 hash."""
         check = Md5Check(salt_hex=salt.hex(), response=response.decode("latin-1"))
         return (await self._ask_agents(LoginCheck(role=user, proof=check))).md5_secret
+
+    async def has_md5_secret(
+        self, target: ServerTarget, user: str, credentials: ServerCredentials, timeout_ms: int
+    ) -> bool:
+        """Return whether the agent of ``target`` confirms the MD5 hash in ``credentials``."""
+        if credentials.md5_secret is None:
+            return False
+        salt = bytes(MD5_SALT_BYTES)
+        proof = Md5Check(salt_hex=salt.hex(), response=compute_md5_response(credentials.md5_secret, salt).decode())
+        routing = self._endpoint.routing
+        request = AgentRequest(
+            CHECK_PATH, body=LoginCheck(role=user, proof=proof), agent_url=self._agents.find_url(target)
+        )
+        try:
+            result = await self._agents.ask(
+                request, LoginCheckResult, routing.auth_token or "", timeout_ms, retry=False
+            )
+        except RoleLookupError:
+            return False
+        return result.refusal is None
 
     async def _ask_agents(self, check: LoginCheck) -> LoginCheckResult:
         request = AgentRequest(CHECK_PATH, body=check)

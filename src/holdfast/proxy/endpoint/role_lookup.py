@@ -13,7 +13,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
-from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
@@ -48,10 +48,19 @@ class RoleLookupClient:
         self._last_role: tuple[bytes, RoleLookup | None] = (b"", None)
         self.last_error = ""
         """The errors of the most recent round of requests, or empty."""
+        self.last_url = ""
+        """The agent that gave the most recent answer."""
 
-    async def fetch(self, name: str, token: str, timeout_ms: int, *, retry: bool) -> RoleLookup:
-        """Look a role up. See `ask`."""
-        request = AgentRequest(ROLE_PATH, {"name": name[: NAME_BYTES_MAX + 1]})
+    def find_url(self, target: ServerTarget) -> str:
+        """Return the URL of a server's agent, or an empty string."""
+        return next((server.api_url for server in self._routing.list_servers() if server.is_same(target)), "")
+
+    def is_slow(self, url: str) -> bool:
+        return self._slow_until_s.get(url, 0) > time.monotonic()
+
+    async def fetch(self, name: str, token: str, timeout_ms: int, *, retry: bool, url: str | None = None) -> RoleLookup:
+        """Look a role up, with ``url`` only at that agent. See `ask`."""
+        request = AgentRequest(ROLE_PATH, {"name": name[: NAME_BYTES_MAX + 1]}, agent_url=url)
         return await self.ask(request, RoleLookup, token, timeout_ms, retry=retry)
 
     async def ask(
@@ -67,13 +76,13 @@ class RoleLookupClient:
             allowed_s = timeout.current_s
             problems = []
             statuses = set[int]()
-            now_s = time.monotonic()
             urls = self._routing.list_agent_urls() if request.agent_url is None else [request.agent_url]
-            for url in sorted(urls, key=lambda u: self._slow_until_s.get(u, 0) > now_s):
+            for url in sorted(urls, key=self.is_slow):
                 try:
                     status, body = await self._request(url, request, token, allowed_s)
                     if status == 200:
                         self.last_error = ""
+                        self.last_url = url
                         return self._parse(body, answer_type)
                     statuses.add(status)
                     problems.append(f"{url}: HTTP {status} {body[:200].decode(errors='replace')}")

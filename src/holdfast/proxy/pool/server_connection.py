@@ -183,6 +183,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.has_responded = False
         self.has_sent_password = False
         """True if the server has asked for the cleartext password."""
+        self.has_sent_proof = False
+        """True if the server has asked for a password in any form."""
         self.awaits_directory = False
         self._parser = FrameDecoder()
         self._frames: deque[tuple[int, bytes]] = deque()
@@ -416,6 +418,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     ) -> None:
         (code,) = struct.unpack_from("!I", body)
         self.awaits_directory = False
+        self.has_sent_proof |= code != m.AUTH_OK
         try:
             if code == m.AUTH_SASL and (mechanism := scram.choose_mechanism(body[4:].decode("latin-1").split("\0"))):
                 self.write(m.sasl_initial_response(mechanism, scram.build_client_first()))

@@ -36,6 +36,7 @@ from holdfast.proxy.admission.deadlines import SessionWait
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
+from holdfast.proxy.endpoint.provisional_login import ProvisionalLogin
 from holdfast.proxy.errors import (
     build_outcome_unknown_error,
     build_pinned_session_error,
@@ -122,7 +123,7 @@ class Session(FastPath):
     __slots__ = (
         *("_admission_control", "_commit_tracking", "_confirmation", "_placement", "_preflight", "_recovery"),
         *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "process_id"),
-        *("_closes_after_save", "sequences"),
+        *("_closes_after_save", "provisional_login", "sequences"),
     )
 
     read_router: ReadRouter | None
@@ -142,6 +143,8 @@ class Session(FastPath):
         self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
         self._stale_results: StaleResults | None = None
+        self.provisional_login: ProvisionalLogin | None = None
+        """The login, until it is verified. Meanwhile, the session can only read on standbys, through its router."""
         self._wait_started_s = 0.0
         self._recovery: LossRecovery | None = None  # a replay spans phases, because it takes the place of the client
         self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
@@ -191,7 +194,7 @@ class Session(FastPath):
         has_requirement = self._placement is not None and self._placement.has_requirement
         is_guarded = self.sequences.is_guarded
         return self.is_unblocked() and not (
-            self.is_held or is_followed or has_requirement or is_guarded or self.may_be_shed
+            self.provisional_login or self.is_held or is_followed or has_requirement or is_guarded or self.may_be_shed
         )
 
     @property
@@ -726,6 +729,9 @@ class Session(FastPath):
         is_shed = self.permit.traffic_class in self.endpoint.admission.shedding.classes and self._replay is None
         if is_shed and (decision := self._admission_control.decide_shedding(request, router)):
             return decision
+        if self.provisional_login is not None and self.routed is None:
+            self.endpoint.admission.defer(self.permit)
+            return Wait(partial(self._verify_login, self.provisional_login))
         may_be_throttled = self.endpoint.throttle.may_delay_any or self._admission_control.throttling is not None
         if may_be_throttled and (decision := self.get_throttling().decide(request)):
             return decision
@@ -737,6 +743,14 @@ class Session(FastPath):
                 self.endpoint.admission.defer(self.permit)  # a permit is of no use without a server
             return Wait(self._acquire_server)
         return None if self._placement is None else self._placement.decide(request, self.server)
+
+    async def _verify_login(self, login: ProvisionalLogin) -> Reject | None:
+        try:
+            await login.verify(self.endpoint, self)
+        except HoldFailedError as error:
+            return Reject(error.report)
+        self.provisional_login = None
+        return None
 
     def _find_ready_server(self, request: Request) -> ServerConnection | None:
         """Take a pooled or parked connection that already has the session's state, if there is one."""
@@ -1085,7 +1099,7 @@ class Session(FastPath):
 
     def _try_serve_stale(self, data: bytes) -> bool:
         stale_results = self._get_stale_results()
-        result = stale_results.find(data) if stale_results.is_needed() else None
+        result = stale_results.find(data) if stale_results.is_needed() and not self.provisional_login else None
         if result is None:
             return False
         self._record_bypassed_batch(result.batch)
@@ -1095,7 +1109,7 @@ class Session(FastPath):
 
     def _find_fallback(self, report: m.ErrorReport, request: Request) -> bytes | None:
         """Return a stale result, without ReadyForQuery, to send instead of ``report``."""
-        if not (self.endpoint.stale_cache.is_enabled and StaleResults.may_replace(report)):
+        if self.provisional_login or not (self.endpoint.stale_cache.is_enabled and StaleResults.may_replace(report)):
             return None
         result = self._get_stale_results().find(request.with_following)
         if result is None:
