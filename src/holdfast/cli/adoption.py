@@ -92,11 +92,12 @@ def _run(
     from holdfast.core.config.settings import NodeSettings, parse_client_settings, parse_settings
     from holdfast.dcs.etcd import build_dry_run_settings
     from holdfast.deploy.adoption.queries import open_server
-    from holdfast.system.account import refuse_root
+    from holdfast.system.account import refuse_root, refuse_root_on_installed_host
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     refuse_root(config)
+    refuse_root_on_installed_host()
     text = read_config(config)
     settings = parse_settings(text, NodeSettings, str(config), os.environ)
 

@@ -117,7 +117,9 @@ def read_client_settings(path: Path, source: str, environment: Mapping[str, str]
 
     settings = parse_client_settings(read_config(path, source), path, environment)
     dcs = settings.dcs
-    for secret in (settings.api.token_file, dcs.password_file, dcs.reader_password_file, dcs.proxy_password_file):
+    passwords = dcs.password_file, dcs.reader_password_file, dcs.proxy_password_file
+    keys = dcs.key_file, None if settings.tls is None else settings.tls.key_file
+    for secret in (settings.api.token_file, *passwords, *keys):
         if secret is not None:
             require_own_secret(path, secret)
     return settings

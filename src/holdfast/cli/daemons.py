@@ -19,6 +19,7 @@ from holdfast.cli.exit_status import TerminatedError, run_async
 from holdfast.cli.imports import import_aiohttp, import_structlog
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system import daemon, memory
+from holdfast.system.account import refuse_root, refuse_root_on_installed_host
 from holdfast.system.clock import BootTimeLoop
 from holdfast.system.resolver import store_addresses
 
@@ -59,6 +60,7 @@ _requires_option = click.option(
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.core.config.settings import parse_settings
 
+    refuse_root(path)  # the settings name programs and files
     return parse_settings(read_config(path), settings_type, str(path), os.environ)
 
 
@@ -90,6 +92,7 @@ def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
     daemon.defer_sighup()
     from holdfast.core.config.settings import NodeSettings
 
+    refuse_root_on_installed_host()
     read_settings = partial(_load_settings, config, NodeSettings)
     settings = read_settings()
     if supervised and not check:
@@ -213,9 +216,11 @@ def vip(config: Path, check: bool) -> None:
 
     On SIGTERM, it releases the address, which ends the connections to it.
     """
-    from holdfast.core.config.settings import VipSettings
+    from holdfast.core.config.settings import VipSettings, parse_settings
 
-    settings = _load_settings(config, VipSettings)
+    if not check:  # install.sh checks the operator's copy
+        refuse_root(config)
+    settings = parse_settings(read_config(config), VipSettings, str(config), os.environ)
     _configure_logs(vip=str(settings.address))
     from holdfast.deploy.vip.run import check_host, run_vip
 

@@ -74,8 +74,10 @@ def member(config: Path) -> None:
     """
     from holdfast.core.config.settings import parse_client_settings
     from holdfast.dcs.local_member import LocalMember, prepare_start
+    from holdfast.system.account import refuse_root
     from holdfast.system.logging_setup import configure_process_logs
 
+    refuse_root(config)
     local = LocalMember.from_environment(os.environ)
     settings = parse_client_settings(read_config(config), config, os.environ)
     configure_process_logs(node=local.name)

@@ -31,7 +31,7 @@ from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.system import schedule
-from holdfast.system.account import read_confined
+from holdfast.system.account import confine, read_confined
 from holdfast.system.resolver import learn_address
 from holdfast.system.security.file_cache import FileCache
 from holdfast.system.security.http_client import refuse_proxy
@@ -613,9 +613,10 @@ def build_tls_context(settings: DcsSettings) -> ssl.SSLContext | None:
         context = create_verifying_context(settings.ca_file)
     except OSError as error:  # ssl.SSLError is one
         raise ConfigurationError(f"dcs.ca_file ({settings.ca_file}) cannot be used: {error}") from error
-    if settings.cert_file is not None:
+    if settings.cert_file is not None and settings.key_file is not None:
         try:
-            context.load_cert_chain(settings.cert_file, settings.key_file)
+            with confine(settings.key_file) as key_file:
+                context.load_cert_chain(settings.cert_file, key_file)
         except OSError as error:
             raise ConfigurationError(
                 f"dcs.cert_file ({settings.cert_file}) with dcs.key_file ({settings.key_file}) cannot be used: {error}"

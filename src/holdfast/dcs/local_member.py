@@ -26,6 +26,7 @@ from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.system.account import act_as_author, confine
 from holdfast.system.commands import run_command
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
@@ -84,7 +85,8 @@ class LocalMember:
 
 def read_environment_file() -> dict[str, str]:
     """Return etcd's variables for its next start. Raises `OSError`."""
-    assignments = (line.strip().partition("=") for line in ENVIRONMENT_FILE.read_text(errors="replace").splitlines())
+    with confine(ENVIRONMENT_FILE) as path:
+        assignments = (line.strip().partition("=") for line in path.read_text(errors="replace").splitlines())
     return {name.strip(): value.strip(" \"'") for name, _, value in assignments if name.startswith("ETCD_")}
 
 
@@ -112,7 +114,8 @@ async def restart_as_only_member(local: LocalMember) -> None:
     request = local.data_dir / _FORCE_REQUEST
     timeout_s = CommandTimeouts().local_start_timeout_ms / 1000
     try:
-        write_durably(request, _read_boot_id(), None, 0o644)
+        with act_as_author(ENVIRONMENT_FILE):  # it names the directory
+            write_durably(request, _read_boot_id(), None, 0o644)
         async with Wait(timeout_s):
             result = await run_command(("systemctl", "restart", UNIT), {}, timeout_s, Timeouts().kill_timeout_ms)
             if not result.ok:
@@ -122,7 +125,8 @@ async def restart_as_only_member(local: LocalMember) -> None:
         reason = error.strerror or "timed out"
         raise HostEnvironmentError(f"could not restart etcd ({reason}): see `journalctl -u {UNIT}`") from error
     finally:
-        remove_durably(request)  # at a later start, it could split a healthy cluster
+        with act_as_author(ENVIRONMENT_FILE), suppress(PermissionError):  # it could not be created either
+            remove_durably(request)  # at a later start, it could split a healthy cluster
 
 
 async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str) -> dict[str, str]:

@@ -6,13 +6,15 @@ import errno
 import os
 import pwd
 import stat
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 
 _SERVER_USER = "postgres"
+_INSTALLED_CONFIG = Path("/etc/holdfast")
 _MAX_LINKS = 40
 """See path_resolution(7)."""
 
@@ -52,10 +54,12 @@ def _split_untrusted(path: Path, links_left: int = _MAX_LINKS) -> tuple[Path, ..
     return ()
 
 
-def read_confined(path: Path) -> str:
-    """Read a UTF-8 file. Root follows no link that postgres can have made. Raises `OSError` and `UnicodeError`."""
+@contextmanager
+def confine(path: Path) -> Iterator[Path]:
+    """Yield a name for reading a file, with which root follows no link that postgres can make. Raises `OSError`."""
     if not (untrusted := _split_untrusted(path)):
-        return path.read_text(encoding="utf-8")
+        yield path
+        return
     head, rest = untrusted
     with ExitStack() as stack:
         descriptor: int | None = None
@@ -64,9 +68,28 @@ def read_confined(path: Path) -> str:
                 raise PermissionError(errno.EACCES, f"root follows no link that {_SERVER_USER} can change", str(path))
             descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=descriptor)
             stack.callback(os.close, descriptor)
-        assert descriptor is not None
-        with open(descriptor, encoding="utf-8", closefd=False) as stream:
-            return stream.read()
+        yield Path(f"/proc/self/fd/{descriptor}")
+
+
+def read_confined(path: Path) -> str:
+    """Read a UTF-8 file through `confine`. Raises `OSError` and `UnicodeError`."""
+    with confine(path) as confined:
+        return confined.read_text(encoding="utf-8")
+
+
+@contextmanager
+def act_as_author(config: Path) -> Iterator[None]:
+    """Give all threads of root's process the privileges of postgres, if that user can change ``config``."""
+    with ExitStack() as stack:
+        if _split_untrusted(config):
+            entry = pwd.getpwnam(_SERVER_USER)
+            stack.callback(os.setgroups, os.getgroups())
+            stack.callback(os.setegid, os.getegid())
+            stack.callback(os.seteuid, 0)
+            os.setgroups([])
+            os.setegid(entry.pw_gid)
+            os.seteuid(entry.pw_uid)
+        yield
 
 
 def require_own_secret(config: Path, secret: Path) -> None:
@@ -118,6 +141,15 @@ def refuse_root(*paths: Path | None) -> None:
             with suppress(KeyError):
                 owner = pwd.getpwuid(uid).pw_name
             raise ConfigurationError(f"{path} belongs to {owner}: run this command with `sudo -u {owner}`")
+
+
+def refuse_root_on_installed_host() -> None:
+    """Raise `ConfigurationError` if root would manage a server on a host where postgres runs the services.
+
+    Whichever file configures it, postgres could redirect root's writes in that server's directories.
+    """
+    if _split_untrusted(_INSTALLED_CONFIG):
+        refuse_root(_INSTALLED_CONFIG)
 
 
 def resolve_os_user(os_user: str | None) -> OsUser | None:

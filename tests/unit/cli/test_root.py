@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -14,11 +15,19 @@ from holdfast.cli.adoption import adopt, release
 from holdfast.cli.backup import list_backups
 from holdfast.cli.check import setup
 from holdfast.cli.cluster_lookup import read_client_settings
+from holdfast.cli.daemons import agent, helper, proxy, vip, witness
+from holdfast.cli.dcs import member
 from holdfast.cli.migrate_check import Rehearser
 from holdfast.cli.restore import restore
-from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.dcs import local_member
+from holdfast.dcs.etcd_gateway import build_tls_context
+from holdfast.system import account
 from holdfast.system.files import read_secret
+from holdfast.system.security.pki import CertificateAuthority
+from holdfast.system.security.tls import _load_credentials
 from tests.support.agent.firewall_probe import CONFIG
+from tests.support.tls import write_credentials
 
 
 @pytest.fixture
@@ -79,3 +88,66 @@ def test_root_sends_no_other_file_as_a_token(directory: Path, name: str) -> None
     for file in (str(shadow), "../shadow", "link", "up/shadow"):
         with pytest.raises(ConfigurationError, match="postgres can change"):
             read_token(file)
+
+
+@pytest.fixture
+def unchanged_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the services from changing the signals and the logging of the test's process."""
+    monkeypatch.setattr("holdfast.system.daemon.defer_sighup", lambda: None)
+    monkeypatch.setattr("holdfast.cli.daemons._configure_logs", lambda **context: None)
+
+
+@pytest.mark.usefixtures("unchanged_process")
+@pytest.mark.parametrize("command", [agent, witness, proxy, vip, helper, member])
+def test_root_runs_no_service_with_a_file_of_postgres(directory: Path, command: click.Command) -> None:
+    (config := directory / "service.toml").write_text("invalid")
+    with pytest.raises(ConfigurationError, match="etc belongs to postgres"):
+        CliRunner().invoke(command, ["--config", str(config)], catch_exceptions=False)
+
+
+@pytest.mark.usefixtures("unchanged_process")
+@pytest.mark.parametrize(("command", "options"), [(agent, "--check"), (adopt, "--dry-run"), (restore, "--dry-run")])
+def test_root_manages_no_server_on_an_installed_host(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, command: click.Command, options: str
+) -> None:
+    monkeypatch.setattr(account, "_INSTALLED_CONFIG", directory, raising=False)
+    config = directory.with_name("own.toml")
+    config.write_text(CONFIG.format(directory="/nowhere"))
+    with pytest.raises(ConfigurationError, match="etc belongs to postgres"):
+        CliRunner().invoke(command, [options, "--config", str(config)], catch_exceptions=False)
+
+
+@pytest.mark.parametrize("section", ["tls", "dcs"])
+def test_root_authenticates_with_no_other_key(directory: Path, section: str) -> None:
+    tls = write_credentials(directory.with_name("private"), CertificateAuthority.create("other"))
+    shutil.copy(tls.ca_file, directory / "ca.crt")
+    shutil.copy(tls.cert_file, directory / "own.crt")
+    shutil.copy(tls.key_file, directory / "own.key")
+    (directory / "link.key").symlink_to(tls.key_file)
+
+    def load(key: str | Path) -> None:
+        files = f'ca_file = "ca.crt"\ncert_file = "own.crt"\nkey_file = "{key}"'
+        (config := directory / "holdfast.toml").write_text(
+            '[api]\ntoken_file = "token"\n[dcs]\nendpoints = ["https://127.0.0.1:1"]\n'
+            + (f"[tls]\n{files}" if section == "tls" else files)
+        )
+        settings = read_client_settings(config, "--config")
+        if settings.tls is not None:
+            _load_credentials(settings.tls)
+        else:
+            build_tls_context(settings.dcs)
+
+    load("own.key")
+    for key in (tls.key_file, "link.key"):
+        with pytest.raises(ConfigurationError, match="postgres can change"):
+            load(key)
+
+
+async def test_forced_failover_writes_only_where_postgres_can(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_member, "ENVIRONMENT_FILE", directory / "etcd.env")
+    monkeypatch.setattr(local_member, "run_command", restart := AsyncMock(side_effect=OSError))
+    (chosen := directory.with_name("cron.d")).mkdir()
+    with pytest.raises(HostEnvironmentError):
+        await local_member.restart_as_only_member(local_member.LocalMember("n1", "", "", chosen, is_initial=True))
+    restart.assert_not_called()
+    assert os.geteuid() == 0

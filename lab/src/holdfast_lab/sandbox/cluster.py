@@ -22,6 +22,7 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.health_checks import find_finding
 from holdfast.ha.repair_backoff import REPAIR_FAILING
+from holdfast.system.account import refuse_root_on_installed_host
 from holdfast.system.files import write_atomically
 from holdfast_lab.sandbox import prerequisites
 from holdfast_lab.sandbox.configs import build_client_settings, build_topology, compute_settings_hash, write_configs
@@ -98,6 +99,7 @@ class LocalCluster(ClusterClient):
         names = make_node_names(nodes, witness=witness)
         check_directory_unused(layout)
         prerequisites.check_system()
+        refuse_root_on_installed_host()
         os_user = prerequisites.find_server_user()
         prerequisites.check_directory(layout.root, nodes, os_user)
         with claim_directory(layout):

@@ -53,7 +53,7 @@ from holdfast.postgres.programs import run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
-from holdfast.system.account import refuse_root
+from holdfast.system.account import refuse_root, refuse_root_on_installed_host
 from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import lock_exclusively, make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
@@ -145,6 +145,7 @@ def _list_changes(before: StoredConfiguration, after: StoredConfiguration) -> li
 def require_agent_user(config: Path, settings: NodeSettings) -> None:
     """Raise `ConfigurationError` if root would act on files that the agent's user can change, or could not read."""
     refuse_root(config, settings.node.state_dir)
+    refuse_root_on_installed_host()
 
 
 def check_destination(request: RestoreRequest) -> None:

@@ -15,6 +15,7 @@ from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.topology import ProxyRecord
+from holdfast.system.account import confine
 from holdfast.system.security.file_cache import FileCache
 
 EXPIRY_WARNING_DAYS: Final = 30
@@ -171,9 +172,10 @@ def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credent
             f"tls.ca_file ({settings.ca_file}) cannot be used: {error}: name a readable file of PEM certificates"
         ) from error
     try:
-        identity_pem = settings.cert_file.read_bytes() + b"\n" + settings.key_file.read_bytes()
-        for context in (client, server):
-            context.load_cert_chain(settings.cert_file, settings.key_file, password="")  # never prompt
+        with confine(settings.cert_file) as cert_file, confine(settings.key_file) as key_file:
+            identity_pem = cert_file.read_bytes() + b"\n" + key_file.read_bytes()
+            for context in (client, server):
+                context.load_cert_chain(cert_file, key_file, password="")  # never prompt
     except OSError as error:
         raise ConfigurationError(
             f"tls.cert_file ({settings.cert_file}) with tls.key_file ({settings.key_file}) cannot be used: {error}: "
