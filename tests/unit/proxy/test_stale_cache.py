@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.reads import stale_cache
 from holdfast.proxy.reads.stale_cache import ResultRecorder, StaleCache
 
@@ -44,3 +45,14 @@ def test_only_one_complete_result_can_be_cached(kinds: bytes, expected: bool) ->
         assert recorder.add(bytes([kind, 0, 0, 0, 4]))
     assert recorder.has_single_result() is expected
     assert not recorder.add(bytes(cache.max_result_bytes))
+
+
+def test_only_the_operator_can_accept_an_old_result() -> None:
+    query = b"/* holdfast: stale=999999999 */ select * from prices"
+    cache = StaleCache()
+    cache.apply_policy(POLICY)
+    assert cache.get_max_age_s(query) == 300
+    assert cache.get_max_age_s(b"/* holdfast: stale=5 */ select * from prices") == 5
+    for limit_s in (10, 3600):
+        cache.apply_policy(POLICY.with_changes({"max_staleness_s_by_query": {fingerprint(query).id: limit_s}}))
+        assert cache.get_max_age_s(query) == limit_s

@@ -149,7 +149,7 @@ class Policy(validation.DynamicSettings):
     stale_cache_mib: int = Field(0, ge=0, le=65_536)
     """Memory for each proxy port to cache results of reads that accept stale results. 0 disables the cache."""
     max_staleness_s_by_query: dict[str, Annotated[int, Field(ge=1, le=31_536_000)]] = Field({}, max_length=1000)
-    """Accepted age of a cached result by query fingerprint, unless the query specifies one."""
+    """Accepted age of a cached result by query fingerprint. The query can specify a lower one."""
     capture_timeout_s: int = Field(120, ge=0, le=86_400)
     """Time that a capture may delay a failed node's rejoin. 0 disables captures."""
     seed_from_backup: bool = False

@@ -223,6 +223,9 @@ MIN_CREDENTIALS_PAUSE_S = 2.0
 MAX_CREDENTIALS_PAUSE_S = 300.0
 """Bounds of the doubling pause after a server has refused a session's LDAP password; attempts can lock the account."""
 
+CLIENT_STALENESS_MAX_S = 300
+"""Greatest age of a stale result that a query can accept without an entry in the policy."""
+
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 

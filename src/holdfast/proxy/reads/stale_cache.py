@@ -8,6 +8,7 @@ from collections.abc import Hashable
 from typing import Final
 
 from holdfast.core.config.policy import Policy
+from holdfast.core.config.timeouts import CLIENT_STALENESS_MAX_S
 from holdfast.core.model.proxy_status import StaleCacheStatus
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.core.sql.readonly import is_read_only
@@ -77,7 +78,9 @@ class StaleCache(OptionalFeature):
         from_comment = parse_max_staleness(strip_tags(text))
         if from_comment is None and not self._max_age_by_fingerprint:
             return None
-        max_age_s = from_comment if from_comment is not None else self._max_age_by_fingerprint.get(fingerprint(text).id)
+        max_age_s = self._max_age_by_fingerprint.get(fingerprint(text).id) if self._max_age_by_fingerprint else None
+        if from_comment is not None:  # a client must not decide for how long a result outlasts its privileges
+            max_age_s = min(from_comment, max_age_s or CLIENT_STALENESS_MAX_S)
         return max_age_s if max_age_s and is_read_only(text) else None
 
     def put(self, cache_key: tuple[Hashable, ...], data: bytes) -> None:
