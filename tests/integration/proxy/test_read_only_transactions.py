@@ -307,3 +307,29 @@ async def test_routed_reads_keep_the_default_isolation_level_of_the_login(pair: 
         await check(level, f"-c work_mem={number}MB")  # new pools
         if pooling == "session":
             await check(level)  # the standby's connections are older than the default
+
+
+async def test_routed_reads_keep_the_role_defaults_of_the_login(pair: Pair) -> None:
+    async def replicate(sql: str) -> None:
+        async with await pair.cluster.connect() as connection:
+            await connection.execute(sql.encode())
+            position = await fetch(connection, "select pg_current_wal_lsn()")
+        await asyncio.to_thread(pair.n2.wait_for, f"select pg_last_wal_replay_lsn() >= '{position}'")
+
+    query = "select name from tenant"
+    await replicate(
+        "create schema first; create table first.tenant as select 'first' as name;"
+        "create schema second; create table second.tenant as select 'second' as name;"
+        "alter role current_user set search_path = first"
+    )
+    async with await pair.cluster.connect(options=AUTO) as older:
+        await begin_on_standby(pair, older)
+        await older.execute("commit")
+        await replicate("alter role current_user set search_path = second")
+        async with await pair.cluster.connect(options=AUTO) as newer:
+            await begin_on_standby(pair, newer)
+            assert await fetch(newer, query) == "second"
+            await newer.execute("commit")
+            for _ in range(3):
+                assert await fetch(older, query) == "first"
+                assert await fetch(newer, query) == "second"

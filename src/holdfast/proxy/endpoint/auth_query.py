@@ -89,6 +89,7 @@ class _AuthRequester:
 
     server: ServerConnection | None = None
     traffic_class: str = DEFAULT_CLASS
+    routes_reads = False
 
     def __init__(self, endpoint: ConnectionProvider) -> None:
         proxy = endpoint.settings.proxy

@@ -72,6 +72,7 @@ from holdfast.proxy.pool.server_connection import (
     check_connection,
     check_not_paused,
     log_in,
+    record_role_defaults,
     refuse_reserved_slot,
     send_cancel,
 )
@@ -692,6 +693,8 @@ class Endpoint:
                         self.databases.connections.add(server)
                         server.catalog = self.databases.get_catalog(server.database, self.kind)
                     await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)
+                    if requester.routes_reads and requester.pool is None:
+                        await record_role_defaults(server, timeout_ms)
                     if requester.pool is not None and requester.pool.open_count > 1:  # the first may be an operator's
                         await refuse_reserved_slot(server, timeout_ms)
                 await self._replay_session_state(server, requester)

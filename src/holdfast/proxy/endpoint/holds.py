@@ -49,6 +49,9 @@ class ServerRequester(Protocol):
     @property
     def traffic_class(self) -> str: ...
 
+    @property
+    def routes_reads(self) -> bool: ...
+
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """Return the steps that restore the session's state on ``server``."""
 

@@ -64,6 +64,12 @@ _USES_RESERVE_SQL: Final = (
     "- current_setting('superuser_reserved_connections')::int "
     "from pg_stat_get_activity(null) where backend_type = 'client backend'; commit"
 )
+_ROLE_DEFAULTS_SQL: Final = (
+    "begin isolation level read committed; set local statement_timeout = 0; set local search_path = pg_catalog; "
+    "select setdatabase, setrole, setconfig from pg_db_role_setting "
+    "where setrole in (0, (select oid from pg_roles where rolname = session_user)) "
+    "and setdatabase in (0, (select oid from pg_database where datname = current_database())); commit"
+)
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts.dead_peer_timeout_ms
 _KEEPALIVE_OPTIONS: Final = (
@@ -166,6 +172,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """True if it may have run code that changes session state before the catalog cache listed that code."""
         self.default_isolation = b""
         """The backend's ``default_transaction_isolation`` at login."""
+        self.role_defaults: frozenset[tuple[bytes | None, ...]] | None = None
+        """The entries of ``ALTER ROLE`` and ``ALTER DATABASE … SET`` at login; read only for read routing."""
         self.login_notices = b""
         """The NoticeResponse messages that the server sent during the login."""
         self.parked_statements: dict[bytes, bytes] | None = None
@@ -562,6 +570,14 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             raise ServerNotReadyError(report.text)
         return rows
 
+    async def fetch_role_defaults(self) -> frozenset[tuple[bytes | None, ...]] | None:
+        """Return the defaults that a login would get now, or None if the role may not read them."""
+        rows, report = await self._execute(m.query("; ".join(map(mark_own, _ROLE_DEFAULTS_SQL.split("; ")))))
+        if report is None:
+            return frozenset(map(tuple, rows))
+        await self.query(mark_own("rollback"))
+        return None
+
     async def reset_and_query(self, sql: str) -> list[list[bytes | None]]:
         """Run ``DISCARD ALL`` and `query` in one round trip. Raises `ServerUnavailableError` if either fails."""
         _, reset_report = await self._execute(m.query("DISCARD ALL") + m.query(sql))
@@ -679,6 +695,13 @@ async def check_connection(
     """Run the role check with a timeout. Drop the connection and raise `ServerUnavailableError` if it fails."""
     async with _drop_on_failure(connection, connect_timeout_ms):
         await connection.check(ask_agent)
+    return connection
+
+
+async def record_role_defaults(connection: ServerConnection, timeout_ms: int) -> ServerConnection:
+    """Set `role_defaults` of a new connection. Drop it and raise `ServerUnavailableError` if it fails."""
+    async with _drop_on_failure(connection, timeout_ms):
+        connection.role_defaults = await connection.fetch_role_defaults()
     return connection
 
 

@@ -41,6 +41,7 @@ from holdfast.proxy.pool.server_connection import (
     ServerUnavailableError,
     check_connection,
     log_in,
+    record_role_defaults,
 )
 from holdfast.proxy.pool.users import ServerCredentials, UserRegistry
 from holdfast.proxy.protocol.session_state import SessionState
@@ -290,7 +291,7 @@ class ReadReplica:
             self.sampler,
             replicas.limits,
             replicas.ticks,
-            lambda parameters: replicas.connect(target, parameters),
+            lambda parameters: replicas.connect(target, parameters, is_shared=True),
             lambda: None if replicas.contains(self) else _REMOVED_REASON,
             on_open=replicas.reclaimer.register,
         )
@@ -407,7 +408,9 @@ class ReadReplicaSet:
         await self._has_login.wait()
         return self._login
 
-    async def connect(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
+    async def connect(
+        self, target: ServerTarget, parameters: dict[str, str], *, is_shared: bool = False
+    ) -> ServerConnection:
         """Log in and check the server's role. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         with self.login_timeouts.attempt(target, parameters) as timeout_ms:
             try:
@@ -420,7 +423,8 @@ class ReadReplicaSet:
                 if parameters is self._login:
                     self._is_login_refused = True
                 raise
-            return await check_connection(connection, timeout_ms)
+            await check_connection(connection, timeout_ms)
+            return await record_role_defaults(connection, timeout_ms) if is_shared else connection
 
     def reroute(self) -> None:
         """Update the samplers and members after a routing change."""

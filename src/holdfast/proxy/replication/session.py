@@ -65,6 +65,7 @@ class _WalsenderRequester:
 
     server = pool = None
     traffic_class = DEFAULT_CLASS
+    routes_reads = False
 
     def __init__(self, login: StartupMessage) -> None:
         self.server_parameters = login.parameters

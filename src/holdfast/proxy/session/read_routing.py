@@ -91,6 +91,8 @@ class ReadRouter:
         """A WAL position that covers all of the session's writes."""
         self._ddl_counts: dict[CatalogCache, int] = {}
         """The session's `SessionState.ddl_count` when it last checked each standby's catalog."""
+        self._role_defaults: frozenset[tuple[bytes | None, ...]] | None = None
+        """The `role_defaults` of the session's own connection, or else those at its first routed work."""
         self.transaction = ReadOnlyTransaction(session, self)
 
     def route(self, data: bytes) -> RoutedWork | Wait | None:
@@ -99,6 +101,8 @@ class ReadRouter:
             self._may_write |= not self.transaction.is_open
             return None
         self._end_write()
+        if (own := self._session.server) is not None and own.role_defaults is not None:
+            self._role_defaults = own.role_defaults
         self.transaction.close()
         self._has_missed_standbys = False
         batch = self._batch
@@ -295,7 +299,8 @@ class ReadRouter:
             self._count_on_primary(readable, caught_up)
             return None
         settings_steps = self._session.state.build_settings_diff(read.server.backend_state, self._application_name)
-        if settings_steps or self._lacks_own_ddl(read.catalog) or _is_catalog_due(read):
+        has_defaults = self._has_own_defaults(read.server)
+        if settings_steps or not has_defaults or self._lacks_own_ddl(read.catalog) or _is_catalog_due(read):
             read.give_back()  # a wait that is canceled before it starts could not release the connection
             return Wait(partial(self._acquire_for_read, caught_up, text))
         return self._accept(read)
@@ -450,7 +455,7 @@ class ReadRouter:
             with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
                 async with asyncio.timeout(ProxyTimeouts.session_restore_timeout_ms / 1000):
                     await self._apply_settings(work)
-                    is_prepared = await self._refresh_catalog(work)
+                    is_prepared = await self._has_usable_defaults(work.server) and await self._refresh_catalog(work)
         finally:
             if not is_prepared:
                 work.server.close()
@@ -459,6 +464,18 @@ class ReadRouter:
             return self._accept(work)
         self._replicas.counters.retried_on_primary += 1
         return None
+
+    def _has_own_defaults(self, server: ServerConnection) -> bool:
+        return self._role_defaults is not None and server.role_defaults == self._role_defaults
+
+    async def _has_usable_defaults(self, server: ServerConnection) -> bool:
+        """Return False if a shared connection is of no use to this session, and has other defaults than a new one."""
+        if self._has_own_defaults(server):
+            return True
+        current = await server.fetch_role_defaults()
+        if self._role_defaults is None:
+            self._role_defaults = current
+        return server.role_defaults == current
 
     def _lacks_own_ddl(self, catalog: CatalogCache) -> bool:
         return self._ddl_counts.get(catalog, 0) != self._session.state.ddl_count
@@ -504,7 +521,8 @@ class ReadRouter:
         needs_primary = bool(work.text) and _needs_primary(work.catalog.hazards, work.text)
         if needs_primary:
             self._eligibility_cache.record_failure(work.text, _NOT_SUPPORTED)
-        if is_usable and not needs_primary and self._keeps_isolation(server) and self._align_parameters(work):
+        has_settings = self._has_own_defaults(server) and self._keeps_isolation(server)
+        if is_usable and not needs_primary and has_settings and self._align_parameters(work):
             work.catalog.record_standby_use(server)
             return work
         work.give_back()

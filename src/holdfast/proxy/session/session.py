@@ -236,6 +236,10 @@ class Session(FastPath):
         return self.permit.traffic_class
 
     @property
+    def routes_reads(self) -> bool:
+        return self.read_router is not None
+
+    @property
     def is_held(self) -> bool:
         """True if a command or a shutdown holds the session's new transactions."""
         holds = self.endpoint.databases.holds
