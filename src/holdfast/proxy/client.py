@@ -355,7 +355,7 @@ class ProxyClient(asyncio.Protocol):
         self.restart_login()
         if isinstance(old, Session) and data is not None:
             session = create_session(self, self._endpoint, old.login, old.process_id, old.cancel_key)
-            session.provisional_login = old.provisional_login
+            session.defer_login(old.provisional_login)
             copy_session_state(old, session)
             self._activate_session(session, None, dict(old.reported_parameters))
             session.apply_route_setting()
@@ -768,7 +768,7 @@ class ProxyClient(asyncio.Protocol):
             elif not (needs_server and await provisional.try_verify(self._endpoint)):
                 if session.read_router is not None:
                     await provisional.replace_cached(self._endpoint)
-                session.provisional_login = provisional
+                session.defer_login(provisional)
                 needs_server = False
         server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
         if server is None and needs_server:

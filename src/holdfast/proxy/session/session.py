@@ -333,6 +333,10 @@ class Session(FastPath):
             self._continue_on(server)
             self.release_pooled_server()
 
+    def defer_login(self, login: ProvisionalLogin | None) -> None:
+        """Require the verification of ``login``, if any, before the first statement that is not routed."""
+        self.provisional_login = login
+
     def set_cancel_key(self, process_id: int, secret: bytes) -> None:
         """Replace the values for BackendKeyData, before the session is registered."""
         self.process_id = process_id
