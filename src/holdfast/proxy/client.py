@@ -763,9 +763,11 @@ class ProxyClient(asyncio.Protocol):
         candidate = self._consider_reuse(session)
         needs_server = cached_parameters is None or (session.pool is None and self._endpoint.can_serve())
         if (provisional := self._provisional) is not None:
+            # Routed reads need more than the cache, and the primary can confirm the login if no agent answers.
+            is_due = needs_server or (session.routes_reads and provisional.is_cached and self._endpoint.can_serve())
             if cached_parameters is None:
                 await provisional.verify(self._endpoint, session)
-            elif not (needs_server and await provisional.try_verify(self._endpoint)):
+            elif not (is_due and await provisional.try_verify(self._endpoint)):
                 if session.read_router is not None:
                     await provisional.replace_cached(self._endpoint)
                 session.defer_login(provisional)

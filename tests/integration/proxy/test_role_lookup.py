@@ -20,11 +20,13 @@ from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
+from holdfast_lab.memory_dcs import DcsFault
 from tests.integration.proxy.test_login import login_error
 from tests.integration.proxy.test_preamble import V1, load_balancer, tls_settings
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
+from tests.support.proxy.standby_reads import AUTO
 
 pytestmark = pytest.mark.live
 
@@ -52,7 +54,7 @@ class AgentRoute:
 
     async def start_proxy(self, token: str = "auth", **more: Any) -> Proxy:
         (path := self.cluster.tmp_path / "auth-token").write_text(token)
-        settings = self.cluster.settings(auth_token_file=path, server_connect_timeout_ms=30_000, **more)
+        settings = self.cluster.settings(auth_token_file=path, **{"server_connect_timeout_ms": 30_000} | more)
         self.cluster.proxy = proxy = Proxy(settings, self.cluster.dcs, UserRegistry.from_settings(settings.proxy))
         await proxy.start()
         return proxy
@@ -261,3 +263,80 @@ async def test_lagging_standby_does_not_admit_an_old_password_to_the_primary(
         agent.server.wait_for(f"select pg_conf_load_time() > '{loaded}'")
     with pytest.raises(psycopg.OperationalError, match="could not verify" if is_trusted else "authentication failed"):
         await log_in(cluster, **NEWCOMER)
+
+
+async def test_cached_login_with_read_routing_needs_no_agent(agent: AgentRoute, cluster: Cluster) -> None:
+    await agent.start_proxy(pool_mode="transaction", hold_timeout_ms=3000)
+    await log_in(cluster, options=AUTO, **NEWCOMER)
+    await agent.http.stop()
+    await log_in(cluster, options=AUTO, **NEWCOMER)
+    agent.server.query("alter role newcomer password 'second'")
+    assert "authentication failed" in await login_error(cluster, options=AUTO, **NEWCOMER)
+
+
+async def test_cached_login_needs_no_spare_connection(agent: AgentRoute, cluster: Cluster) -> None:
+    agent.server.query("alter role newcomer connection limit 1")
+    await agent.start_proxy(pool_mode="transaction", hold_timeout_ms=10_000)
+    async with await cluster.connect(**NEWCOMER) as first:
+        await fetch(first, "select 1")
+        await agent.http.stop()
+        await log_in(cluster, **NEWCOMER)
+        assert await fetch(first, "select current_user") == "newcomer"
+
+
+async def test_slow_agent_gets_more_time_to_confirm_a_cached_login(
+    agent: AgentRoute, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent.prepend_rules("host all newcomer all trust")  # a login to the server then proves nothing
+    ((loaded, _),) = agent.server.query("select pg_conf_load_time()::text, pg_reload_conf()")
+    agent.server.wait_for(f"select pg_conf_load_time() > '{loaded}'")
+    await agent.start_proxy(pool_mode="transaction", server_connect_timeout_ms=500, hold_timeout_ms=15_000)
+    await log_in(cluster, **NEWCOMER)
+    role = await agent.reader.read("newcomer")
+
+    async def read_slowly(name: str) -> object:
+        await asyncio.sleep(0.7)
+        return role
+
+    monkeypatch.setattr("holdfast.proxy.endpoint.role_lookup._SLOW_AGENT_DELAY_S", 0.1)
+    monkeypatch.setattr(agent.reader, "read", read_slowly)
+    await log_in(cluster, **NEWCOMER)
+
+
+@pytest.mark.usefixtures("confirmed_wal")
+@pytest.mark.parametrize("mode", ["on", "database"])
+async def test_cached_replication_login_cannot_use_the_keys_of_another_client(
+    agent: AgentRoute, cluster: Cluster, mode: str
+) -> None:
+    agent.server.query("alter role newcomer replication")
+    agent.prepend_rules("host replication newcomer all scram-sha-256")
+    ((loaded, _),) = agent.server.query("select pg_conf_load_time()::text, pg_reload_conf()")
+    agent.server.wait_for(f"select pg_conf_load_time() > '{loaded}'")
+    await agent.start_proxy()
+    await log_in(cluster, **NEWCOMER)
+    outdated = await agent.reader.read("newcomer")
+    with patch.object(agent.reader, "read", side_effect=web.HTTPServiceUnavailable):
+        await (await cluster.connect(replication=mode, **NEWCOMER)).close()
+    agent.server.query("alter role newcomer password 'second'")
+    async with await cluster.connect(**NEWCOMER | {"password": "second"}):
+        await cluster.record(agent.server, NodeState.PRIMARY, 1)  # with an agent URL that refuses connections
+        await agent.publish("n2", NodeState.STANDBY)
+        await until(lambda: cluster.proxy is not None and len(cluster.proxy.routing.list_servers()) == 2)
+        with patch.object(agent.reader, "read", AsyncMock(return_value=outdated)):
+            refusal = await login_error(cluster, replication=mode, **NEWCOMER)
+        assert "The proxy accepted the login" in refusal
+
+
+async def test_console_admits_a_cached_administrator_through_a_standby(agent: AgentRoute, cluster: Cluster) -> None:
+    console = NEWCOMER | {"dbname": "pgbouncer"}
+    proxy = await agent.start_proxy(admin_users=("newcomer",))
+    await log_in(cluster, **NEWCOMER)
+    await agent.publish("n2", NodeState.STANDBY)
+    await cluster.open_epoch()
+    await until(lambda: proxy.routing.epoch == 2)
+    await (await cluster.connect(**console)).close()
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+    await (await cluster.connect(**console)).close()
+    agent.server.query("alter role newcomer password 'second'")
+    assert "authentication failed" in await login_error(cluster, **console)
+    cluster.dcs.set_fault(DcsFault.NONE)

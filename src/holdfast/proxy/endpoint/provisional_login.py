@@ -88,15 +88,20 @@ class ProvisionalLogin:
         if endpoint.routing.auth_token is None:
             is_refreshed = (await endpoint.auth_query.refresh_user(user, self.steps)).source is not LookupSource.CACHE
         else:
+            asked_s = time.monotonic()
             is_refreshed = await endpoint.auth_query.refresh_from(target, user, self.began_s, timeout_ms)
+            if not is_refreshed and time.monotonic() - asked_s >= allowed_s:
+                timeout.record_timeout(allowed_s)
         if is_refreshed:
             self._compare(endpoint.users)
             if self.credentials.md5_secret is None:  # a lookup does not reveal that hash
                 return True
         elif self.keys is None and self.match is None:  # with trust authentication, there is no proof to present
             return False
+        log_in = partial(endpoint.try_login, target, self._build_parameters(), self._build_users(), timeout_ms)
+        is_pooled = endpoint.settings.proxy.get_pool_mode(user, self.login.database) == "transaction"
         try:
-            has_sent_proof = await endpoint.try_login(target, self._build_parameters(), self._build_users(), timeout_ms)
+            has_sent_proof = await endpoint.reclaimer.retry_login(log_in, 0 if is_pooled else None)
         except (ServerRefusedError, CredentialsRefusedError) as error:
             is_authentication = error.report.sqlstate.startswith("28")
             raise ServerRefusedError(self._build_refusal() if is_authentication else error.report) from None
