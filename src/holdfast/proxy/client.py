@@ -661,9 +661,8 @@ class ProxyClient(asyncio.Protocol):
             credentials.md5_secret = await self._verify(user, "password", lambda v: v.check_md5(user, salt, response))
         elif method == "ldap":
             credentials.ldap_password = await self._request_password(m.AUTH_CLEARTEXT)
-            if login.database == CONSOLE_DATABASE:
-                attempt = replace(attempt, database="postgres")
-            await self._verify(user, "LDAP", lambda v: v.check_ldap(attempt, rule.directory or "", credentials))
+            checked = replace(attempt, database="postgres") if login.database == CONSOLE_DATABASE else attempt
+            await self._verify(user, "LDAP", lambda v: v.check_ldap(checked, rule.directory or "", credentials))
         elif method != "cert":
             await self._authenticate_with_scram(login, users)
         self._may_send_ahead = True

@@ -10,10 +10,13 @@ import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
+from itertools import chain, repeat
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 import pytest
+from aiohttp import web
 from structlog.testing import capture_logs
 
 from holdfast.core.model.cluster_state import NodeState
@@ -470,3 +473,41 @@ async def test_standby_without_the_directory_affects_no_other_server(
             proxy.admin_console.commands.reconnect(None)
             for session in sessions * 2:
                 assert await fetch(session, "select pg_is_in_recovery()") is False
+
+
+@pytest.mark.parametrize("is_agent_back", [False, True])
+@pytest.mark.parametrize("method", ["md5", "cert"])
+async def test_cached_login_is_verified_with_its_own_method(
+    site: Site, logins: Logins, method: str, is_agent_back: bool
+) -> None:
+    site.configure(CERT_RULE, "host all legacy all md5")
+    client = LEGACY if method == "md5" else {"user": "alice", **present(site.ca.issue(ALICE))}
+    change = f"legacy password 'md5{'0' * 32}'" if method == "md5" else "alice nologin"
+    await logins.start_proxy()
+    await logins.connect(**client)  # its pool keeps a connection
+    with ExitStack() as outage:
+        outage.enter_context(patch.object(logins.reader, "read", side_effect=web.HTTPServiceUnavailable))
+        valid = await logins.connect(**client)
+        revoked = await logins.connect(**client)
+        if is_agent_back:
+            outage.close()
+        assert await fetch(valid, "select session_user") == client["user"]
+        site.primary.query(f"alter role {change}")
+        with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+            await fetch(revoked, "select 1")
+
+
+@needs_slapd
+async def test_cached_ldap_login_to_the_console_is_compared_with_its_own_rule(site: Site, logins: Logins) -> None:
+    general = f"host all bob all {site.simple_bind}"
+    site.configure(general)
+    site.directory.start(bob="sesame")
+    await logins.start_proxy(admin_users=("bob",))
+    await logins.connect(**BOB, dbname="pgbouncer")
+    site.configure("host pgbouncer bob all reject", general)
+    answers = chain([web.HTTPServiceUnavailable], repeat(await logins.reader.read("bob")))
+    with (
+        patch.object(logins.reader, "read", side_effect=answers),
+        pytest.raises(psycopg.OperationalError, match="authentication failed"),
+    ):
+        await logins.connect(**BOB, dbname="pgbouncer")
