@@ -102,6 +102,7 @@ class RoutedHarness(SessionHarness):
         self.endpoint.replays.effects.rate = self._rate  # type: ignore[method-assign,assignment]
         self.primary = self.backends[0]
         self.primary.connection.parameters.update(parameters)
+        self.primary.connection.role_defaults = frozenset()
         self.replica = ReadReplica(replicas, replace(self._target, node="n2", is_primary=False))
         self.replica.sampler.target = self.replica.target
         replicas._members.append(self.replica)
@@ -123,6 +124,7 @@ class RoutedHarness(SessionHarness):
         parameters = {"x": "y", "standard_conforming_strings": "on"}
         backend = Backend(self.replica.target, Sink(self._sock), parameters)
         backend.connection.backend_state.application_name = "test"
+        backend.connection.role_defaults = frozenset()
         self.backends.append(backend)
         replica, ticks = self.replica, self.endpoint.replicas.ticks
         replica.sampler.connected_tick = replica.sampler.connected_tick or next(ticks)
