@@ -107,6 +107,29 @@ async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: 
         await asyncio.wait([task])
 
 
+async def test_brief_failed_run_is_repeated_without_the_first_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    results = [(False, b'"the certificate cannot be used"'), (True, ScheduledResults().to_json())]
+    has_repeated = asyncio.Event()
+
+    async def request(self: Collector, key: str, topology: object) -> Result:
+        if key == "findings":
+            return True, json.dumps(HealthReport(True, ()).to_dict()).encode()
+        if len(results) == 1:
+            has_repeated.set()
+        return results.pop(0)
+
+    monkeypatch.setattr(Collector, "request", request)
+    monkeypatch.setattr(service, "FINDINGS_INTERVAL_S", 0)
+    scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, lambda: False, Collector(Mock()))
+    assert (await scheduler.read_results(refresh=True)).age_s is None
+    task = asyncio.create_task(scheduler.run())
+    try:
+        await asyncio.wait_for(has_repeated.wait(), 20)
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
 async def test_deferral_ends_when_the_checks_begin(monkeypatch: pytest.MonkeyPatch) -> None:
     requests = asyncio.Queue[str]()
 

@@ -108,7 +108,7 @@ FINDINGS_INTERVAL_S = 60.0
 CREATION_STEP_TIMEOUT_S = 120.0
 """Time without progress after which the missing parts of a new cluster are reported as alarms."""
 SCHEDULED_CHECKS_DELAY_S = 300.0
-"""Time before a new primary's first setup and tuning checks, and before the next ones after a failure."""
+"""Time before a new primary's first setup and tuning checks."""
 SCHEDULED_CHECKS_INTERVAL_S = 3600.0
 SCHEDULED_CHECKS_TIMEOUT_S = 1800.0
 SCHEDULED_CHECKS_WAIT_S = 20.0

@@ -129,8 +129,8 @@ class CheckScheduler:
             self._checked_s = started_s
         self._problem = None if is_ok else json.loads(value)
         ended_s = time.monotonic()
-        # A long run is not repeated sooner for having failed.
-        retry_s = max(SCHEDULED_CHECKS_DELAY_S, 2 * (ended_s - started_s))
+        # Without results, the cluster does not count as healthy, so only a long run delays the next attempt.
+        retry_s = 2 * (ended_s - started_s)
         self._due_s = ended_s + (SCHEDULED_CHECKS_INTERVAL_S if is_ok else retry_s)
 
     async def read_results(self, *, refresh: bool) -> ScheduledResults:

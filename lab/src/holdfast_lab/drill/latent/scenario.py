@@ -105,7 +105,8 @@ class _Trials:
 
     def _describe_findings(self) -> str:
         serious = [finding for finding in self._findings if finding["severity"] in ("alarm", "error")]
-        return "; ".join(map(_describe, serious)) or "no alarm"
+        unknown = [finding for finding in self._findings if finding["severity"] == "unknown"]
+        return "; ".join(map(_describe, serious or unknown)) or "no alarm"
 
     async def _wait_for_finding(self, fault: LatentFault, hosts: Sequence[Host], outcome: FaultOutcome) -> None:
         names = [name for host in hosts for name in (host.name, host.address)]
