@@ -17,7 +17,14 @@ from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
-from holdfast.ha.repair_ladder import REPAIR_EVENT, STALLS, RepairEvidence, RepairLadder, RepairStep
+from holdfast.ha.repair_ladder import (
+    REPAIR_EVENT,
+    STALLS,
+    RepairEvidence,
+    RepairLadder,
+    RepairStep,
+    reports_removed_wal,
+)
 
 
 class RepairMonitor:
@@ -60,6 +67,7 @@ class RepairMonitor:
             heartbeat=heartbeat,
             finding_codes=codes,
             is_replay_busy=not codes.isdisjoint(STALLS) and await self._server.is_replay_busy(),
+            is_wal_removed=any(map(reports_removed_wal, self._findings.current)),
             could_start=rehearsals is None or all(f.kind != RehearsalKind.START for f in rehearsals.failures),
         )
 

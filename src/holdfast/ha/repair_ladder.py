@@ -89,6 +89,8 @@ class RepairEvidence:
     """False if the replication role's logins to the primary fail, so that a clone would too."""
     lacks_stream: bool = False
     """True if the standby does not stream, or only for moments, although its upstream runs."""
+    is_wal_removed: bool = False
+    """True if the upstream has answered that it no longer has the WAL which the standby requests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,11 @@ def is_refusal(sqlstate: str) -> bool:
     An unknown error is none, because the owner of a database can cause some with ALTER DATABASE ... SET.
     """
     return not sqlstate.startswith(_DAMAGE_CLASSES + _FILE_ERRORS)
+
+
+def reports_removed_wal(finding: Finding) -> bool:
+    """Return whether ``finding`` quotes the error with which a walsender refuses a removed WAL segment."""
+    return finding.code == HealthCondition.WAL_RECEIVE_STALLED and "has already been removed" in finding.detail
 
 
 def list_peer_repairs(o: Observation) -> dict[str, RepairReport]:
@@ -243,6 +250,8 @@ class RepairLadder:
         """The error for which it was replaced. As a standby, it cannot show whether the restart has cured that."""
         self._relapses = 0
         self._is_rewound = False
+        self._is_wal_removed = False
+        """Kept until the standby streams or stops, because the evidence is absent while a walreceiver runs."""
         self._unfinished_starts = 0
         self._replay_lsn = 0
         self._failed_clones = 0
@@ -362,6 +371,9 @@ class RepairLadder:
         lacks_stream &= o.server.status is not ServerStatus.STOPPED
         if evidence.reaches_primary and not self._evidence.reaches_primary:
             lacks_stream = has_stall = False  # the standby gets the full time to connect
+        self._is_wal_removed = lacks_stream and (self._is_wal_removed or evidence.is_wal_removed)
+        # A lack of CPU time explains a missing answer, but not a refusal.
+        stream_limit_ms = limit_ms // o.slowdown if self._is_wal_removed else limit_ms
         is_start_overdue = self._has_lasted(o, "start", self._unfinished_starts > 0, limit_ms)
         has_tried = self._is_rewound or self._unfinished_starts >= ATTEMPTS_BEFORE_ALARM
         # A start in progress may be the one that succeeds.
@@ -370,7 +382,7 @@ class RepairLadder:
             Symptom.LOGIN: bool(evidence.login_errors),
             Symptom.COMMIT: self._track_commits(o, evidence.heartbeat),
             Symptom.START: is_start_overdue and has_tried and is_down,
-            Symptom.STREAM: self._has_lasted(o, "stream", lacks_stream, limit_ms),
+            Symptom.STREAM: self._has_lasted(o, "stream", lacks_stream, stream_limit_ms),
             Symptom.STALL: self._has_lasted(o, "stall", has_stall, limit_ms),
         }
         return next((symptom for symptom, is_present in symptoms.items() if is_present), None)

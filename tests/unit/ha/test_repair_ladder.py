@@ -9,7 +9,9 @@ import pytest
 from holdfast.core.model.node_report import ReplicaReport
 from holdfast.core.model.repair import RepairReport
 from holdfast.core.model.server_view import ServerStatus, ServerView
-from holdfast.ha.repair_ladder import RepairBlocker, RepairEvidence, RepairLadder, RepairStep
+from holdfast.ha.health_checks import HealthCondition
+from holdfast.ha.repair_ladder import RepairBlocker, RepairEvidence, RepairLadder, RepairStep, reports_removed_wal
+from holdfast.ha.slowdown import scale_timeouts
 from tests.support.ha.builders import N1, N3, NOW_MS, TIMEOUTS, at, observation, peer, standby
 
 LIMIT_MS = TIMEOUTS.rejoin_timeout_ms
@@ -30,6 +32,7 @@ class Standby:
         self.primary: RepairReport | None = RepairReport(turn="n2")
         self.other = RepairReport()
         self.other_state = "attached"
+        self.slowdown = 1
 
     def run(
         self, server: ServerView, evidence: RepairEvidence = NOTHING, duration_ms: int = LIMIT_MS + 5000
@@ -48,6 +51,7 @@ class Standby:
             )
             peers = {"n1": primary, "n3": peer(N3, self.now_ms, repair=self.other, observed_state=self.other_state)}
             o = observation(now_ms=self.now_ms, server=server, peers=peers, has_streamed_wal=server.streaming)
+            o = replace(o, timeouts=scale_timeouts(TIMEOUTS, self.slowdown), slowdown=self.slowdown)
             self.ladder.observe(o, evidence)
             if self.ladder.step is not None:
                 break
@@ -74,6 +78,24 @@ def test_standby_without_progress_is_restarted_then_cloned_once(server: ServerVi
 @pytest.mark.parametrize("evidence", [replace(STALL, is_replay_busy=True), replace(STALL, could_start=False)])
 def test_standby_that_is_busy_or_would_not_start_again_keeps_running(evidence: RepairEvidence) -> None:
     assert Standby().run(STREAMING, evidence) is None
+
+
+@pytest.mark.parametrize(
+    ("error", "steps"),
+    [
+        ("requested WAL segment 00000003000000000000002D has already been removed", ["restart", "clone"]),
+        ("timeout expired", [None, None]),
+    ],
+)
+def test_cpu_starvation_delays_a_repair_unless_the_wal_is_removed(error: str, steps: list[str | None]) -> None:
+    finding = HealthCondition.WAL_RECEIVE_STALLED.describe(f"Last logged error: {error}.")
+    evidence = replace(NO_STREAM, is_wal_removed=reports_removed_wal(finding))
+    node = Standby()
+    node.slowdown = 8
+    for step in steps:
+        node.run(DISCONNECTED, evidence, 1000)
+        assert node.run(DISCONNECTED, NO_STREAM, 3 * LIMIT_MS) == step
+        node.run(STOPPED, duration_ms=1)
 
 
 def test_stall_of_all_standbys_is_not_repaired() -> None:
