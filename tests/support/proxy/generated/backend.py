@@ -169,6 +169,8 @@ class Backend:
         if b"pg_logical_emit_message" in text:
             is_skipped = b"if_assigned" in text and not self.work.writes
             return [[None if is_skipped else self._emit_token(values[0])]]
+        if b"from pg_db_role_setting" in text:  # the model has no ALTER ROLE
+            return []
         if text == b"RESET ALL":
             self.work.settings.clear()
             self.work.local_settings.clear()
