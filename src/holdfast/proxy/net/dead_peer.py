@@ -26,10 +26,12 @@ _PROBE_OPTIONS: Final = {socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 127, socke
 class DeadPeerDetector:
     """Counter of consecutive failed checks on one connection."""
 
-    __slots__ = ("_failed_checks",)
+    __slots__ = ("_failed_checks", "is_waiting")
 
     def __init__(self) -> None:
         self._failed_checks = 0
+        self.is_waiting = False
+        """True if data or keepalives were unacknowledged at the last check."""
 
     def check_dead(self, tcp_info: bytes, interval_ms: int) -> bool:
         """Return whether the host is considered dead. ``interval_ms`` is the time since the previous check.
@@ -37,8 +39,8 @@ class DeadPeerDetector:
         A live host answers zero-window probes, but one probe may be in flight.
         """
         probes, unacknowledged, last_ack_age_ms = _TCP_INFO.unpack_from(tcp_info)
-        is_waiting = unacknowledged > 0 or probes > 1
-        self._failed_checks = self._failed_checks + 1 if is_waiting and last_ack_age_ms >= interval_ms else 0
+        self.is_waiting = unacknowledged > 0 or probes > 1
+        self._failed_checks = self._failed_checks + 1 if self.is_waiting and last_ack_age_ms >= interval_ms else 0
         return self._failed_checks >= DEAD_PEER_CHECKS
 
 
@@ -62,7 +64,7 @@ def probe_peer(sock: socket.socket, timeout_ms: int, on_dead: Callable[[], None]
             return
         if detector.check_dead(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES), interval_ms):
             on_dead()
-        elif remaining:
+        elif remaining > 0 or detector.is_waiting:  # a host that only retransmits its own data is not yet silent
             loop.call_later(interval_ms / 1000, check, remaining - 1)
         else:
             _set_options(sock, saved)
