@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import socket
-import struct
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -253,12 +251,10 @@ async def test_transaction_with_nothing_to_lose_gets_no_error(pair: Pair, pool_m
 
 
 def drop_incoming_packets(connection: Connection) -> None:
-    """Make the client's host silent for this connection, with a socket filter that accepts nothing; see socket(7)."""
-    attach_filter = 26
-    return_constant = 6
-    program = ctypes.create_string_buffer(struct.pack("HBBI", return_constant, 0, 0, 0))
+    """Make the client's host silent for this connection, by demanding a TTL that the proxy's packets lack."""
+    ip_minttl = 21  # unlike a socket filter, this option needs no privilege
     with socket.fromfd(connection.fileno(), socket.AF_INET, socket.SOCK_STREAM) as sock:
-        sock.setsockopt(socket.SOL_SOCKET, attach_filter, struct.pack("HP", 1, ctypes.addressof(program)))
+        sock.setsockopt(socket.IPPROTO_IP, ip_minttl, 255)
 
 
 @pytest.mark.parametrize("is_waiting", [False, True])
