@@ -174,6 +174,16 @@ ADMITTED_AFTER_LOST_RESET: list[Event] = [
     ("answer", (100,)),
 ]
 """Only the general path acquires and releases a connection before it waits for admission."""
+LOST_AFTER_PIPELINED_ERROR: list[Event] = [
+    ("send", (_parse_and_execute(b"", b"select late 1/0", b"", bytes(4)), 0)),
+    ("send", (_parse_and_execute(b"s1", b"select 1", b"", bytes(4)), 0)),
+    ("answer", (90,)),
+    ("lose", ()),
+    ("attach", ()),
+    ("answer", (100,)),
+    *_round(m.query("select 1")),
+]
+"""The server is lost before the pipeline ends, at which point the session would forget the skipped statements."""
 _REFUSED = re.compile(rb"E....SERROR\0VERROR\0C53[34]00\0.*?\0\0", re.DOTALL)
 _REFUSALS_COUNTED = ("statements_shed", "holds_failed")
 
@@ -359,6 +369,7 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     @example([("send", (m.query("select 1; set y = 2"), 0)), ("answer", (50,)), ("answer", (100,))])
     @example(MADE_BESIDE)
     @example(MADE_TWICE)
+    @example(LOST_AFTER_PIPELINED_ERROR)
     @example(RELEASED_BEFORE_ADMISSION)
     @example(ADMITTED_AFTER_LOST_RESET)
     @example(REFUSED_IN_EITHER_LINE)

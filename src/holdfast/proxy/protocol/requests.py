@@ -135,8 +135,12 @@ class RequestTracker:
         """Handle ReadyForQuery. Once nothing is pending, forget the messages that were skipped after an error."""
         self._may_have_skipped |= failed
         if self._may_have_skipped and is_settled:
-            self._may_have_skipped = False
-            self.texts = get_statement_texts(state.prepared)
+            self.reset_texts(state.prepared)
+
+    def reset_texts(self, prepared: Mapping[bytes, bytes]) -> None:
+        """Keep only the statements in `SessionState.prepared`. No response may be pending."""
+        self._may_have_skipped = False
+        self.texts = get_statement_texts(prepared)
 
     def add_commit_flags(self, flags: int) -> None:
         self.commit_flags |= flags

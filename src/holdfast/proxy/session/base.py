@@ -23,7 +23,7 @@ from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.request import STREAMED_CLIENT_MESSAGES
 from holdfast.proxy.protocol.request_timer import RequestTimer
-from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
+from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import SessionState
@@ -346,7 +346,7 @@ class SessionBase(QueuedSession):
         state.prepared = prepared
         state.shapes = shapes
         state.last_parse = None
-        self.requests.texts = get_statement_texts(prepared)
+        self.requests.reset_texts(prepared)
         state.prepared_by_sql = frozenset(prepared.keys() - self.requests.texts.keys()) or EMPTY_SET
         self._reconcile_names()
 
