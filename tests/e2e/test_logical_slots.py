@@ -98,6 +98,11 @@ def is_ready(report: SlotsReport) -> bool:
     return bool(report.slots) and all(len(slot.ready_on) == 2 for slot in report.slots)
 
 
+async def is_unprotected_everywhere(cluster: LocalCluster, slot: str) -> bool:
+    markers = (cluster.layout.data_dir(node) / "pg_replslot" / slot / "holdfast.json" for node in cluster.nodes)
+    return all(SlotMarker.from_json(path.read_bytes()).is_unprotected for path in markers)
+
+
 async def switch_when_possible(cluster: LocalCluster) -> None:
     await wait_until_healthy(cluster)
     await wait_for(lambda: dry_run_switchover(cluster, None))
@@ -134,6 +139,7 @@ async def test_copied_files_decode_transaction_that_spans_the_restart_lsn(cluste
     assert (await asyncio.to_thread(holdfast, "pause", "--dir", cluster.layout.root)).returncode == 0
     await wait_for_report(cluster, leader, lambda report: report.goal_state == "paused")
     await fetch(cluster, "SELECT pg_create_logical_replication_slot('orders_cdc', 'test_decoding', false, true)")
+    await read_slots(cluster)  # takes a sample, from which the agent counts decoded transactions
     dsn = cluster.superuser_dsn(leader, "app")
     async with await connect(dsn) as first, await connect(dsn) as second:
         await first.execute("BEGIN; INSERT INTO orders VALUES (1)")
@@ -153,6 +159,8 @@ async def test_copied_files_decode_transaction_that_spans_the_restart_lsn(cluste
     assert await read_orders(cluster) == [2]
     assert await fetch(cluster, "SELECT two_phase FROM pg_replication_slots WHERE slot_name = 'orders_cdc'") == [True]
     await wait_for_slots(cluster, is_ready, step=ADVANCE)
+    await wait_for_slots(cluster, lambda report: report.gaps)  # the slot was read with an SQL function
+    await clear_gap(cluster, "orders_cdc")
 
 
 @pytest.mark.extended
@@ -223,12 +231,6 @@ async def test_failover_reports_new_slot_and_direct_consumer_but_not_relayed_one
     advance = f"SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn()) FROM ({NAMES}) slots"
     await wait_for_slots(cluster, is_ready, step=advance)
     await wait_until_healthy(cluster)
-    markers = list(cluster.layout.root.rglob("pg_replslot/direct/holdfast.json"))
-    assert len(markers) == 3
-
-    async def is_known_everywhere() -> bool:
-        return all(SlotMarker.from_json(path.read_bytes()).is_unprotected for path in markers)
-
     async with contextlib.AsyncExitStack() as stack:
         for name, dsn in (("relayed", proxy_dsn), ("direct", direct_dsn)):
             consumer = await connect(dsn)
@@ -238,7 +240,7 @@ async def test_failover_reports_new_slot_and_direct_consumer_but_not_relayed_one
                 cluster, f"SELECT active FROM pg_replication_slots WHERE slot_name = '{name}'", leader, [True]
             )
         await wait_for_report(cluster, leader, lambda r: [f.code for f in r.findings].count("consumer_direct") == 1)
-        await wait_for(is_known_everywhere)
+        await wait_for(lambda: is_unprotected_everywhere(cluster, "direct"))
         creator = await connect(proxy_dsn)
         stack.push_async_callback(creator.close)
         await creator.execute("CREATE_REPLICATION_SLOT young LOGICAL test_decoding")
@@ -250,6 +252,30 @@ async def test_failover_reports_new_slot_and_direct_consumer_but_not_relayed_one
     for name in ("direct", "young"):
         await clear_gap(cluster, name)
     assert (await read_slots(cluster)).gaps == ()
+
+
+@pytest.mark.extended
+async def test_failover_reports_direct_consumer_that_no_sample_has_shown(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    await fetch(cluster, CREATE)
+    await wait_for_slots(cluster, is_ready, step=ADVANCE)
+    await wait_until_healthy(cluster)
+    await fetch(cluster, "INSERT INTO orders VALUES (1)")
+    assert not await is_unprotected_everywhere(cluster, "orders_cdc")
+    async with frozen(process_of(cluster, leader)):
+        consumer = await connect(make_conninfo(cluster.superuser_dsn(leader, "app"), replication="database"))
+        try:
+            consumer.pgconn.send_query(b"START_REPLICATION SLOT orders_cdc LOGICAL 0/0")
+            await wait_for_rows(cluster, "SELECT total_txns > 0 FROM pg_stat_replication_slots", leader, [True])
+        finally:
+            await consumer.close()
+        await wait_for_rows(cluster, "SELECT active FROM pg_replication_slots WHERE datoid > 0", leader, [False])
+    await wait_for_report(cluster, leader, lambda report: "consumer_direct" in [f.code for f in report.findings])
+    await wait_for(lambda: is_unprotected_everywhere(cluster, "orders_cdc"))
+    await cluster.kill_postgres(leader)
+    await wait_for_new_leader(cluster, leader)
+    await wait_for_slots(cluster, lambda report: [gap.name for gap in report.gaps] == ["orders_cdc"])
+    await clear_gap(cluster, "orders_cdc")
 
 
 @pytest.mark.extended
@@ -272,17 +298,12 @@ async def test_asynchronous_failover_reports_slot_of_relayed_consumer(policy_clu
     await wait_for_slots(cluster, is_ready, step=ADVANCE)
     await wait_until_healthy(cluster)
     await make_asynchronous(cluster)
-    markers = [cluster.layout.data_dir(node) / "pg_replslot/orders_cdc/holdfast.json" for node in cluster.nodes]
-
-    async def is_known_everywhere() -> bool:
-        return all(SlotMarker.from_json(path.read_bytes()).is_unprotected for path in markers)
-
     dsn = make_conninfo(cluster.write_dsn, user="streamer", password="pw", replication="database")
     async with contextlib.AsyncExitStack() as stack:
         consumer = await connect(dsn)
         stack.push_async_callback(consumer.close)
         consumer.pgconn.send_query(b"START_REPLICATION SLOT orders_cdc LOGICAL 0/0")
-        await wait_for(is_known_everywhere)
+        await wait_for(lambda: is_unprotected_everywhere(cluster, "orders_cdc"))
         after = await force_failover(cluster, await read_cluster_state(cluster))
     await wait_for_report(cluster, after.committed.leader.node, lambda r: "slot_lost" in [f.code for f in r.findings])
     (gap,) = (await read_slots(cluster)).gaps

@@ -83,6 +83,8 @@ class PrimarySlots:
             self._is_direct = {pid: is_direct for pid, is_direct in self._is_direct.items() if pid in pids}
             if new_pids := pids.difference(self._is_direct):  # pg_locks briefly blocks the lock manager
                 self._is_direct |= await self._store.classify_walsenders(new_pids)
+            has_inactive = any(slot.walsender_pid is None for slot in slots.values())
+            decoded_counts = await self._store.read_decoded_counts() if has_inactive else {}
             position = WalPosition(self.epoch, flush_lsn)
             consumers = {}
             now_ms = monotonic_ms()
@@ -95,18 +97,28 @@ class PrimarySlots:
                     await self._store.write_marker(name, marker)
                 marked = replace(slot, marker=marker)
                 lag_bytes = flush_lsn - slot.confirmed_lsn
-                consumers[name] = rules.track_consumer(self._consumers.get(name), marked, lag_bytes, now_ms)
+                consumer = rules.track_consumer(self._consumers.get(name), marked, lag_bytes, now_ms)
+                consumers[name] = rules.track_polling(consumer, decoded_counts.get(name), now_ms)
             self._position = position
             self._consumers = consumers
             # The setting takes effect when this server becomes a standby.
             self._instance.configuration.needs_feedback = bool(rules.select_copied(self.slots))
+
+    def _has_direct_consumer(self, slot: Slot) -> bool | None:
+        """Return whether the consumer receives changes that no proxy has held, or None if there is no evidence."""
+        if slot.walsender_pid is not None:
+            return self._is_direct.get(slot.walsender_pid)
+        consumer = self._consumers.get(slot.name)
+        if consumer is not None and consumer.slot.slot_id == slot.slot_id and consumer.is_polled:
+            return True
+        return None
 
     def _build_marker(self, slot: Slot, position: WalPosition) -> SlotMarker:
         slot_id = slot.slot_id or position
         is_unprotected = slot.is_unprotected
         # The former primary's value is needed until the gaps of the failover have been stored.
         is_stored = self._registry is not None and self._registry.position.timeline == self.epoch
-        is_direct = self._is_direct.get(slot.walsender_pid or 0)
+        is_direct = self._has_direct_consumer(slot)
         if is_direct is not None and (is_stored or slot_id.timeline == self.epoch):
             state = self._require_observation().cluster_state
             assert state is not None
@@ -231,7 +243,7 @@ class PrimarySlots:
         }
         yield from map(rules.describe_gap, report.gaps)
         for slot in rules.select_copied(self.slots):
-            if self._is_direct.get(slot.walsender_pid or 0):
+            if self._has_direct_consumer(slot):
                 yield rules.describe_direct_consumer(slot.name)
         for status in report.slots:
             is_overdue = now_ms - since_ms.get(status.name, now_ms) >= Timeouts.slot_ready_timeout_ms

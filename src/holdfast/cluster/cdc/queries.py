@@ -42,6 +42,7 @@ _RELAYED_QUERY: Final = f"""
 SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND (classid::int8 << 32 | objid::int8) = {RELAYED_LOCK_KEY}
 """
 _ACTIVE_QUERY: Final = "SELECT active_pid FROM pg_replication_slots WHERE active"
+_DECODED_QUERY: Final = "SELECT slot_name, total_txns FROM pg_stat_replication_slots"
 _CAPACITY_QUERY: Final = """
 SELECT current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots WHERE NOT temporary),
        EXISTS (SELECT FROM pg_settings WHERE name IN ('wal_level', 'max_replication_slots') AND pending_restart),
@@ -164,6 +165,10 @@ class SlotStore:
         relayed = {pid for (pid,) in await self.session.fetch(_RELAYED_QUERY)}
         # The slots are read last, because a walsender that has exited lacks the lock too.
         return {pid: pid not in relayed for (pid,) in await self.session.fetch(_ACTIVE_QUERY) if pid in pids}
+
+    async def read_decoded_counts(self) -> dict[str, int]:
+        """Return the number of transactions that each slot has decoded (manual, "pg_stat_replication_slots")."""
+        return {name: count or 0 for name, count in await self.session.fetch(_DECODED_QUERY)}
 
     async def read_capacity(self) -> tuple[int, bool, int]:
         """Return the number of unused slots, whether a restart changes the limits, and the WAL segment size."""

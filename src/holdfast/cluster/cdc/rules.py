@@ -116,7 +116,7 @@ def add_failover_gaps(registry: SlotRegistry, slots: Iterable[Slot], state: Clus
         if state.forced_epoch > recorded_epoch:
             cause = "the failover was forced"
         elif has_failed_over and slot.is_unprotected:
-            cause = "it bypassed the proxy or replication was asynchronous"
+            cause = "it did not stream through the proxy, or replication was asynchronous"
         else:
             continue
         gaps[slot.name] = SlotGap(slot.name, state.epoch, f"its position can be in discarded WAL, because {cause}")
@@ -187,6 +187,10 @@ class ConsumerActivity:
     connection_changed_ms: int
     has_disconnected: bool = False
     stall_reason: str | None = None
+    decoded_count: int | None = None
+    """Transactions that the slot had decoded at the last sample, if no consumer was connected."""
+    is_polled: bool = False
+    """True if the slot was last read with SQL functions, or on a connection that no sample has shown."""
 
 
 def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, now_ms: int) -> ConsumerActivity:
@@ -208,6 +212,20 @@ def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, 
         if now_ms - after.connection_changed_ms >= Timeouts.consumer_silence_timeout_ms:
             after = replace(after, stall_reason=None)
     return replace(after, stall_reason=_find_stall(after, lag_bytes, now_ms) or after.stall_reason)
+
+
+def track_polling(activity: ConsumerActivity, decoded_count: int | None, now_ms: int) -> ConsumerActivity:
+    """Add the slot's count of decoded transactions, and decide whether a consumer reads it between the samples.
+
+    A relayed consumer cannot, because the proxy delivers nothing until the agent has taken a sample.
+    """
+    if activity.slot.walsender_pid is not None:
+        return replace(activity, decoded_count=None, is_polled=False)
+    # PostgreSQL 14 publishes the counts of a walsender with a delay.
+    if activity.has_disconnected and now_ms - activity.connection_changed_ms < Timeouts.consumer_silence_timeout_ms:
+        return activity
+    has_decoded = activity.decoded_count is not None and (decoded_count or 0) > activity.decoded_count
+    return replace(activity, decoded_count=decoded_count, is_polled=activity.is_polled or has_decoded)
 
 
 def _find_stall(activity: ConsumerActivity, lag_bytes: int, now_ms: int) -> str | None:
@@ -263,9 +281,9 @@ def describe_direct_consumer(name: str) -> Finding:
     return Finding(
         "consumer_direct",
         Severity.WARNING,
-        f'the consumer of logical slot "{name}" bypasses the proxy',
+        f'the consumer of logical slot "{name}" does not stream through the proxy',
         "It can receive commits that a failover discards, and then skip others, so a failover loses the slot.",
-        "Connect the consumer to a proxy's read-write port, which `holdfast status` shows.",
+        "Let the consumer use a replication connection to a proxy's read-write port, which `holdfast status` shows.",
     )
 
 

@@ -241,7 +241,7 @@ GROUPS: Final = (
         "consumer_direct",
         Area.SETUP,
         "admin/cdc.md",
-        "Connect the consumer to a proxy's read-write port, which `holdfast status` shows.",
+        "Let the consumer use a replication connection to a proxy's read-write port, which `holdfast status` shows.",
     ),
     CodeGroup(
         "consumer_stalled slot_not_ready",

@@ -141,6 +141,28 @@ def test_consumer_that_confirms_nothing_is_stalled_but_one_that_polls_is_not() -
     assert list_stalled_ms(lambda now: {"walsender_pid": None, "confirmed_lsn": Lsn(now // 30_000)}) == []
 
 
+@pytest.mark.parametrize(
+    ("samples", "is_polled"),
+    [
+        pytest.param([(None, 5), (None, 5)], False, id="unused"),
+        pytest.param([(None, 5), (None, 6), (None, 6)], True, id="read between samples"),
+        pytest.param([(None, 5), (None, 0)], False, id="statistics reset"),
+        pytest.param([(None, 5), (None, 6), (7, 6), (None, 9)], False, id="streamed afterwards"),
+        pytest.param([(None, 5), (7, 6), (None, 6), *[(None, 9)] * 5], False, id="late statistics"),
+        pytest.param([(7, 6), *[(None, 6)] * 5, (None, 7)], True, id="read after streaming"),
+    ],
+)
+def test_slot_is_polled_if_it_decodes_without_a_visible_consumer(
+    samples: list[tuple[int | None, int]], is_polled: bool
+) -> None:
+    activity = None
+    for second, (pid, decoded_count) in enumerate(samples):
+        activity = rules.track_consumer(activity, replace(SOURCE, walsender_pid=pid), 0, second * 1000)
+        activity = rules.track_polling(activity, decoded_count, second * 1000)
+    assert activity is not None
+    assert activity.is_polled == is_polled
+
+
 def test_table_synchronization_slot_is_ready_nowhere() -> None:
     activity = rules.track_consumer(None, replace(SOURCE, name="pg_16400_sync_16390_7312", marker=None), 0, 0)
     assert "copy a table" in rules.build_status(activity, Lsn(600), {"n2": None}).not_ready_on["n2"]
