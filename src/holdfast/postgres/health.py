@@ -53,8 +53,9 @@ SELECT datname FROM pg_database
 # Only server processes log without user@database. The DETAIL of an archive command is omitted: it can have secrets.
 _LOG_PREFIX = r"(?m)^(?!\t)[^\]\n]*\] (?:LOG|FATAL):  "
 _RECEIVER_ERROR = re.compile(
-    _LOG_PREFIX + r"((?:streaming replication receiver \S+ )?could not (?:connect to the primary|start WAL streaming"
-    r"|receive data from WAL stream).*|terminating walreceiver due to timeout)"
+    _LOG_PREFIX + r"(?:started streaming WAL|"  # it supersedes an earlier error
+    r"((?:streaming replication receiver \S+ )?could not (?:connect to the primary|start WAL streaming"
+    r"|receive data from WAL stream).*|terminating walreceiver due to timeout))"
 )
 _ARCHIVER_ERROR = re.compile(_LOG_PREFIX + r"(archive command (?:failed|was terminated).*)")
 _LOG_TAIL_BYTES = 32 * 1024
@@ -94,7 +95,7 @@ async def _find_logged_error(instance: Instance, pattern: re.Pattern[str]) -> st
     with suppress(DiskTimeoutError, OSError):
         text = await instance.run_disk_io("log tail", partial(_read_log_tail, instance.layout.log_dir))
         if errors := pattern.findall(text):
-            return str(errors[-1])
+            return str(errors[-1]) or None
     return None
 
 

@@ -106,3 +106,12 @@ async def test_sample_quotes_the_errors_of_the_archiver_and_the_walreceiver(lab:
     while (error := (await sample_health(standby.instance)).receiver_error) is None:
         pass  # a walreceiver is making another attempt
     assert "not permitted to log in" in error
+    await lab.execute("a", f"ALTER ROLE {REPLICATION_ROLE} LOGIN")
+    await lab.execute("a", "SET synchronous_commit = local; CREATE TABLE later ()")
+    while not await lab.execute("b", "SELECT 1 FROM pg_class WHERE relname = 'later'"):
+        pass
+    await lab.execute("b", "ALTER SYSTEM SET primary_conninfo = ''")
+    await lab.execute("b", "SELECT pg_reload_conf()")
+    while await lab.execute("b", "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walreceiver'"):
+        pass
+    assert (await sample_health(standby.instance)).receiver_error is None  # that error is outdated
