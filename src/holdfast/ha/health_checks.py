@@ -210,7 +210,7 @@ class HealthChecks:
         self._timeouts = timeouts
         self._thresholds = thresholds
         self._slowdown = 1
-        self._since: dict[str, tuple[object, int]] = {}
+        self._since: dict[str, tuple[object, float]] = {}
         self._receipt = _Progress(timeouts.health_stall_timeout_ms)
         self._replay = _Progress(timeouts.health_stall_timeout_ms)
 
@@ -225,7 +225,10 @@ class HealthChecks:
         if key not in self._since or self._since[key][0] != state:
             self._since[key] = state, now_ms
         limit_ms = self._slowdown * (limit_ms or self._timeouts.health_stall_timeout_ms)
-        return bool(state) and now_ms - self._since[key][1] >= limit_ms
+        if not state or now_ms - self._since[key][1] < limit_ms:
+            return False
+        self._since[key] = state, -math.inf  # a limit that grows with the load must not clear the alarm
+        return True
 
     def check_dcs(self, now_ms: int, error: str | None) -> Iterator[Finding]:
         """Evaluate the result of a write probe. Failures during an etcd leader election are ignored."""

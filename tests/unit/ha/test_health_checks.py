@@ -76,6 +76,15 @@ def test_errors_raise_alarm_only_while_they_persist(check: str, limit_ms: int) -
     assert [[f.detail for f in evaluate(*result)] for result in results] == [[], [], ["c."], [], []]
 
 
+def test_rising_load_does_not_clear_an_alarm() -> None:
+    checks = HealthChecks(TIMEOUTS, Thresholds())
+    assert not list(checks.check_dcs(0, "refused"))
+    assert list(checks.check_dcs(3000, "refused"))
+    list(checks.check_agent(3001, observation(), NodeHealth(slowdown=10)))
+    assert list(checks.check_dcs(3002, "refused"))
+    assert not list(checks.check_dcs(3003, None))
+
+
 def test_stalled_loop_unreachable_peer_and_disk_faults_raise_and_clear_alarms() -> None:
     checks, o = HealthChecks(TIMEOUTS, Thresholds()), observation(peers={"n3": peer(N3)})
     assert not list(checks.check_agent(0, o, NodeHealth()))
