@@ -368,8 +368,11 @@ class ClusterClient:
             return False
         reports = await self.fetch_reports()
         records = {name: r for name, r in (await self.node_records()).items() if name in cluster_state.voters}
+        primary = reports[leader.node]
         return (
-            reports[leader.node] is not None  # a node record in the DCS outlives its agent
+            primary is not None  # a node record in the DCS outlives its agent
+            # The primary's agent decides on a switchover, and sees a returning standby later than the standby does.
+            and quorum.members <= {replica.member for replica in primary.replicas if replica.state == "streaming"}
             and all(
                 report is not None
                 and report.status is ServerStatus.STANDBY
