@@ -87,8 +87,10 @@ def is_trusted(env_root: str) -> bool:
 
 def create_env_root(env_root: str) -> str:
     """Create a directory for environments. Return the reason why it is unusable, or "" on success."""
+    # Root runs the services of a drill as other users, who must be able to read the environment.
+    is_readable = os.getuid() == 0 or env_root.startswith(ROOT + os.sep)
     try:
-        os.makedirs(env_root, mode=0o755 if env_root.startswith(ROOT + os.sep) else 0o700, exist_ok=True)
+        os.makedirs(env_root, mode=0o755 if is_readable else 0o700, exist_ok=True)
         with open(os.path.join(env_root, ".lock"), "a"):
             pass
         if os.statvfs(env_root).f_flag & getattr(os, "ST_NOEXEC", 0):
