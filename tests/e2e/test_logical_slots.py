@@ -53,6 +53,7 @@ async def _drop_slots(cluster: LocalCluster) -> AsyncIterator[None]:
     await fetch(cluster, "DROP TABLE IF EXISTS orders; CREATE TABLE orders (id int)")
     yield
     await fetch(cluster, f"SELECT pg_drop_replication_slot(slot_name) FROM ({NAMES}) slots")
+    await read_slots(cluster)  # updates the DCS; otherwise, a failover in the next test would report them as lost
 
 
 async def fetch(cluster: LocalCluster, query: str, node: str | None = None, database: str = "app") -> list[Any]:
@@ -139,7 +140,6 @@ async def test_copied_files_decode_transaction_that_spans_the_restart_lsn(cluste
     assert (await asyncio.to_thread(holdfast, "pause", "--dir", cluster.layout.root)).returncode == 0
     await wait_for_report(cluster, leader, lambda report: report.goal_state == "paused")
     await fetch(cluster, "SELECT pg_create_logical_replication_slot('orders_cdc', 'test_decoding', false, true)")
-    await read_slots(cluster)  # takes a sample, from which the agent counts decoded transactions
     dsn = cluster.superuser_dsn(leader, "app")
     async with await connect(dsn) as first, await connect(dsn) as second:
         await first.execute("BEGIN; INSERT INTO orders VALUES (1)")
@@ -276,6 +276,31 @@ async def test_failover_reports_direct_consumer_that_no_sample_has_shown(cluster
     await wait_for_new_leader(cluster, leader)
     await wait_for_slots(cluster, lambda report: [gap.name for gap in report.gaps] == ["orders_cdc"])
     await clear_gap(cluster, "orders_cdc")
+
+
+@pytest.mark.extended
+async def test_brief_relayed_consumers_are_not_taken_for_direct_ones(cluster: LocalCluster) -> None:
+    await wait_until_healthy(cluster)
+    leader = await current_leader(cluster)
+    await fetch(cluster, "CREATE ROLE brief LOGIN REPLICATION PASSWORD 'pw'")
+    dsn = make_conninfo(cluster.write_dsn, user="brief", password="pw", replication="database")
+    starts = {"brief_a": "0/0", "brief_b": "0/1", "brief_c": "0/1"}
+    for name in (*starts, "orders_cdc"):
+        await fetch(cluster, CREATE.replace("orders_cdc", name))
+    await fetch(cluster, "INSERT INTO orders VALUES (1)")
+    for name, lsn in starts.items():
+        consumer = await connect(dsn)
+        try:
+            consumer.pgconn.send_query(f"START_REPLICATION SLOT {name} LOGICAL {lsn}".encode())
+            has_decoded = f"SELECT total_txns > 0 FROM pg_stat_replication_slots WHERE slot_name = '{name}'"
+            await wait_for_rows(cluster, has_decoded, leader, [True])
+        finally:
+            await consumer.close()
+    assert await read_orders(cluster) == [1]  # the control: its warning follows a sample of all counts
+    report = await wait_for_report(
+        cluster, leader, lambda r: any(f.code == "consumer_direct" and "orders_cdc" in str(f) for f in r.findings)
+    )
+    assert [finding.code for finding in report.findings].count("consumer_direct") == 1
 
 
 @pytest.mark.extended

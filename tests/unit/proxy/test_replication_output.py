@@ -93,11 +93,12 @@ def test_replication_parameter_is_read_as_postgresql_reads_it(value: str, mode: 
     [
         (b"START_REPLICATION SLOT \"s\" LOGICAL 1/aB (proto_version '4')\0", 0x1000000AB),
         (b" start_replication slot s logical 0/10\0", 16),
-        (b"START_REPLICATION SLOT s PHYSICAL 0/10\0", 0),
-        (b"SELECT 'START_REPLICATION SLOT s LOGICAL 0/10'\0", 0),
+        (b"START_REPLICATION SLOT s LOGICAL 0/0\0", 0),
+        (b"START_REPLICATION SLOT s PHYSICAL 0/10\0", None),
+        (b"SELECT 'START_REPLICATION SLOT s LOGICAL 0/10'\0", None),
     ],
 )
-def test_start_position_is_read_only_from_a_logical_start(query: bytes, lsn: int) -> None:
+def test_start_position_is_read_only_from_a_logical_start(query: bytes, lsn: int | None) -> None:
     assert read_logical_start_lsn(query) == lsn
 
 

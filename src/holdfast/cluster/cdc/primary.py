@@ -50,6 +50,7 @@ class PrimarySlots:
         self._feedback: dict[str, int | None] = {}
         self._is_direct: dict[int, bool] = {}
         """For the PID of each walsender, whether its client bypasses the proxies."""
+        self._uses: dict[str, rules.InactiveUse] = {}
         self._registry: SlotRegistry | None = None
         self._requests: dict[str, tuple[SyncRequest, int]] = {}
         """The last request of each standby, with its time."""
@@ -83,11 +84,10 @@ class PrimarySlots:
             self._is_direct = {pid: is_direct for pid, is_direct in self._is_direct.items() if pid in pids}
             if new_pids := pids.difference(self._is_direct):  # pg_locks briefly blocks the lock manager
                 self._is_direct |= await self._store.classify_walsenders(new_pids)
-            has_inactive = any(slot.walsender_pid is None for slot in slots.values())
-            decoded_counts = await self._store.read_decoded_counts() if has_inactive else {}
             position = WalPosition(self.epoch, flush_lsn)
             consumers = {}
             now_ms = monotonic_ms()
+            self._uses = {name: self._build_use(slot, now_ms) for name, slot in slots.items()}
             for name, slot in slots.items():
                 if slot.marker is not None and not slot.marker.is_ready:  # the attempt before the promotion failed
                     await self._store.drop(name)
@@ -97,28 +97,39 @@ class PrimarySlots:
                     await self._store.write_marker(name, marker)
                 marked = replace(slot, marker=marker)
                 lag_bytes = flush_lsn - slot.confirmed_lsn
-                consumer = rules.track_consumer(self._consumers.get(name), marked, lag_bytes, now_ms)
-                consumers[name] = rules.track_polling(consumer, decoded_counts.get(name), now_ms)
+                consumers[name] = rules.track_consumer(self._consumers.get(name), marked, lag_bytes, now_ms)
             self._position = position
             self._consumers = consumers
             # The setting takes effect when this server becomes a standby.
             self._instance.configuration.needs_feedback = bool(rules.select_copied(self.slots))
 
-    def _has_direct_consumer(self, slot: Slot) -> bool | None:
-        """Return whether the consumer receives changes that no proxy has held, or None if there is no evidence."""
+    def _build_use(self, slot: Slot, now_ms: int) -> rules.InactiveUse:
         if slot.walsender_pid is not None:
-            return self._is_direct.get(slot.walsender_pid)
-        consumer = self._consumers.get(slot.name)
-        if consumer is not None and consumer.slot.slot_id == slot.slot_id and consumer.is_polled:
-            return True
-        return None
+            return rules.InactiveUse(streamed_ms=now_ms)
+        use = self._uses.get(slot.name, rules.InactiveUse())
+        if slot.marker is None and self._position is not None and use.streamed_ms is None:
+            return rules.InactiveUse(decoded_count=0)  # it was created since the last sample
+        return use
+
+    async def detect_polling(self) -> None:
+        """Find the slots that decode while they appear inactive. PostgreSQL 14 can take 10 s to answer."""
+        inactive = {slot.name for slot in rules.select_copied(self.slots) if slot.walsender_pid is None}
+        if not inactive:
+            return
+        uses = dict(self._uses)
+        requested_ms = monotonic_ms()
+        counts = await self._store.read_decoded_counts()
+        slowdown = self._require_observation().slowdown
+        for name in inactive & counts.keys() & uses.keys():
+            if self._uses.get(name) is uses[name]:  # otherwise the slot has streamed or been replaced meanwhile
+                self._uses[name] = rules.track_inactive_use(uses[name], counts[name], requested_ms, slowdown)
 
     def _build_marker(self, slot: Slot, position: WalPosition) -> SlotMarker:
         slot_id = slot.slot_id or position
         is_unprotected = slot.is_unprotected
         # The former primary's value is needed until the gaps of the failover have been stored.
         is_stored = self._registry is not None and self._registry.position.timeline == self.epoch
-        is_direct = self._has_direct_consumer(slot)
+        is_direct = self._uses[slot.name].is_polled or self._is_direct.get(slot.walsender_pid or 0)
         if is_direct is not None and (is_stored or slot_id.timeline == self.epoch):
             state = self._require_observation().cluster_state
             assert state is not None
@@ -128,6 +139,13 @@ class PrimarySlots:
         return SlotMarker(slot_id, self.epoch, True, is_unprotected, is_unrecorded)
 
     async def record(self, name: str) -> None:
+        """Prepare for a proxy's stream from the slot ``name``, which can end before any sample shows it."""
+        try:
+            await self._store_slot(name)
+        finally:
+            self._uses[name] = rules.InactiveUse(streamed_ms=monotonic_ms())
+
+    async def _store_slot(self, name: str) -> None:
         """Store the slot ``name`` in the DCS, unless it is there already or is not one that standbys copy."""
         await self.refresh()
         if self._is_unrecorded(name):
@@ -243,7 +261,8 @@ class PrimarySlots:
         }
         yield from map(rules.describe_gap, report.gaps)
         for slot in rules.select_copied(self.slots):
-            if self._has_direct_consumer(slot):
+            was_direct = slot.walsender_pid is None and slot.is_unprotected and not report.is_async
+            if was_direct or self._is_direct.get(slot.walsender_pid or 0):
                 yield rules.describe_direct_consumer(slot.name)
         for status in report.slots:
             is_overdue = now_ms - since_ms.get(status.name, now_ms) >= Timeouts.slot_ready_timeout_ms

@@ -17,6 +17,7 @@ from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
 from holdfast.postgres.config import get_slot_node
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, sync_directory, write_durably
@@ -168,7 +169,8 @@ class SlotStore:
 
     async def read_decoded_counts(self) -> dict[str, int]:
         """Return the number of transactions that each slot has decoded (manual, "pg_stat_replication_slots")."""
-        return {name: count or 0 for name, count in await self.session.fetch(_DECODED_QUERY)}
+        session = self._instance.get_session("activity", settings=NO_LOCK_WAIT)
+        return {name: count or 0 for name, count in await session.fetch(_DECODED_QUERY)}
 
     async def read_capacity(self) -> tuple[int, bool, int]:
         """Return the number of unused slots, whether a restart changes the limits, and the WAL segment size."""

@@ -187,10 +187,6 @@ class ConsumerActivity:
     connection_changed_ms: int
     has_disconnected: bool = False
     stall_reason: str | None = None
-    decoded_count: int | None = None
-    """Transactions that the slot had decoded at the last sample, if no consumer was connected."""
-    is_polled: bool = False
-    """True if the slot was last read with SQL functions, or on a connection that no sample has shown."""
 
 
 def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, now_ms: int) -> ConsumerActivity:
@@ -214,20 +210,6 @@ def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, 
     return replace(after, stall_reason=_find_stall(after, lag_bytes, now_ms) or after.stall_reason)
 
 
-def track_polling(activity: ConsumerActivity, decoded_count: int | None, now_ms: int) -> ConsumerActivity:
-    """Add the slot's count of decoded transactions, and decide whether a consumer reads it between the samples.
-
-    A relayed consumer cannot, because the proxy delivers nothing until the agent has taken a sample.
-    """
-    if activity.slot.walsender_pid is not None:
-        return replace(activity, decoded_count=None, is_polled=False)
-    # PostgreSQL 14 publishes the counts of a walsender with a delay.
-    if activity.has_disconnected and now_ms - activity.connection_changed_ms < Timeouts.consumer_silence_timeout_ms:
-        return activity
-    has_decoded = activity.decoded_count is not None and (decoded_count or 0) > activity.decoded_count
-    return replace(activity, decoded_count=decoded_count, is_polled=activity.is_polled or has_decoded)
-
-
 def _find_stall(activity: ConsumerActivity, lag_bytes: int, now_ms: int) -> str | None:
     slot = activity.slot
     silence_ms = Timeouts.consumer_silence_timeout_ms
@@ -242,6 +224,26 @@ def _find_stall(activity: ConsumerActivity, lag_bytes: int, now_ms: int) -> str 
     if is_regular and slot.is_walsender_waiting and now_ms - activity.replied_ms >= silence_ms:
         return "the consumer does not respond"
     return "the consumer confirms no changes" if is_unconfirmed and lag_bytes >= STALL_LAG_BYTES else None
+
+
+@dataclass(frozen=True, slots=True)
+class InactiveUse:
+    """The use of a slot since its last known stream. The time is monotonic."""
+
+    streamed_ms: int | None = None
+    """When a sample last showed a walsender, or a proxy announced one."""
+    decoded_count: int | None = None
+    is_polled: bool = False
+    """True if the slot was read with SQL functions, or on a direct connection that no sample has shown."""
+
+
+def track_inactive_use(use: InactiveUse, decoded_count: int, requested_ms: int, slowdown: int) -> InactiveUse:
+    """Add the slot's count of decoded transactions, which was read after ``requested_ms``."""
+    # An announced stream has yet to start, and PostgreSQL 14 publishes the counts with a delay.
+    if use.streamed_ms is not None and requested_ms - use.streamed_ms < Timeouts.consumer_silence_timeout_ms * slowdown:
+        return use
+    has_decoded = use.decoded_count is not None and decoded_count > use.decoded_count
+    return InactiveUse(decoded_count=decoded_count, is_polled=use.is_polled or has_decoded)
 
 
 def build_status(activity: ConsumerActivity, flush_lsn: Lsn, problems: dict[str, str | None]) -> SlotStatus:

@@ -94,9 +94,10 @@ class SlotService:
 
     async def run(self) -> None:
         try:
-            async with asyncio.TaskGroup() as group:  # an outage of the DCS must not delay the other loop
+            async with asyncio.TaskGroup() as group:  # a slow DCS or statistics collector must not delay the samples
                 group.create_task(self._repeat(self._run_role, Timeouts.slot_sample_interval_ms))
                 group.create_task(self._repeat(self._store_registry, Timeouts.slot_sync_interval_ms))
+                group.create_task(self._repeat(self._detect_polling, Timeouts.slot_sync_interval_ms))
         finally:
             await self._standby.close()
             await self._client.close()
@@ -114,6 +115,10 @@ class SlotService:
         o = self._observe()
         state = None if o is None or o.state_problem is not None else o.cluster_state
         return state if state is not None and state.relay is not None else None
+
+    async def _detect_polling(self) -> None:
+        if self._agent.serves_writes():
+            await self.require_primary().detect_polling()
 
     async def _store_registry(self) -> None:
         o = self._observe()

@@ -42,10 +42,10 @@ def get_replication_mode(parameters: Mapping[str, str]) -> ReplicationMode | Non
     return ReplicationMode.LOGICAL if value == "database" else ReplicationMode.PHYSICAL
 
 
-def read_logical_start_lsn(query: bytes) -> int:
-    """Return the position at which a query starts logical replication; 0 if it names none or is another command."""
+def read_logical_start_lsn(query: bytes) -> int | None:
+    """Return the position at which a query starts logical replication, or None if it is another command."""
     match = _LOGICAL_START.match(query)
-    return 0 if match is None else int(match[1], 16) << 32 | int(match[2], 16)
+    return None if match is None else int(match[1], 16) << 32 | int(match[2], 16)
 
 
 def read_logical_slot_name(query: bytes) -> str:

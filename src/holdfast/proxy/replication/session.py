@@ -286,8 +286,9 @@ class ReplicationSession:
             if kind == m.QUERY:
                 query = buffer[start + HEADER_BYTES : end]
                 self._pending_slot = read_logical_slot_name(query)
-                if lsn := read_logical_start_lsn(query):
-                    self._start_lsn = max(self._start_lsn, lsn)
+                if (lsn := read_logical_start_lsn(query)) is not None:
+                    # 0/0 waits too, because the agent must expect the stream.
+                    self._start_lsn = max(self._start_lsn, lsn, 1)
                     self._has_work.set()
             if self._start_lsn:
                 self._deferred += buffer[start:end]

@@ -142,25 +142,23 @@ def test_consumer_that_confirms_nothing_is_stalled_but_one_that_polls_is_not() -
 
 
 @pytest.mark.parametrize(
-    ("samples", "is_polled"),
+    ("use", "counts", "slowdown", "is_polled"),
     [
-        pytest.param([(None, 5), (None, 5)], False, id="unused"),
-        pytest.param([(None, 5), (None, 6), (None, 6)], True, id="read between samples"),
-        pytest.param([(None, 5), (None, 0)], False, id="statistics reset"),
-        pytest.param([(None, 5), (None, 6), (7, 6), (None, 9)], False, id="streamed afterwards"),
-        pytest.param([(None, 5), (7, 6), (None, 6), *[(None, 9)] * 5], False, id="late statistics"),
-        pytest.param([(7, 6), *[(None, 6)] * 5, (None, 7)], True, id="read after streaming"),
+        pytest.param(rules.InactiveUse(), [5, 5], 1, False, id="unused"),
+        pytest.param(rules.InactiveUse(), [5, 6, 6], 1, True, id="read between samples"),
+        pytest.param(rules.InactiveUse(), [5, 0], 1, False, id="statistics reset"),
+        pytest.param(rules.InactiveUse(decoded_count=0), [1], 1, True, id="new slot"),
+        pytest.param(rules.InactiveUse(streamed_ms=0), [5, 6, 9, 9, 9], 1, False, id="late statistics"),
+        pytest.param(rules.InactiveUse(streamed_ms=0), [5, 5, 5, 5, 6], 1, True, id="read after a stream"),
+        pytest.param(rules.InactiveUse(streamed_ms=0), [5, 5, 5, 5, 6, 6, 6, 6], 2, False, id="saturated host"),
     ],
 )
-def test_slot_is_polled_if_it_decodes_without_a_visible_consumer(
-    samples: list[tuple[int | None, int]], is_polled: bool
+def test_slot_is_polled_if_it_decodes_without_a_known_stream(
+    use: rules.InactiveUse, counts: list[int], slowdown: int, is_polled: bool
 ) -> None:
-    activity = None
-    for second, (pid, decoded_count) in enumerate(samples):
-        activity = rules.track_consumer(activity, replace(SOURCE, walsender_pid=pid), 0, second * 1000)
-        activity = rules.track_polling(activity, decoded_count, second * 1000)
-    assert activity is not None
-    assert activity.is_polled == is_polled
+    for second, count in enumerate(counts):
+        use = rules.track_inactive_use(use, count, second * 1000, slowdown)
+    assert use.is_polled == is_polled
 
 
 def test_table_synchronization_slot_is_ready_nowhere() -> None:
