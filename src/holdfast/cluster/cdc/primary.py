@@ -104,7 +104,7 @@ class PrimarySlots:
             self._instance.configuration.needs_feedback = bool(rules.select_copied(self.slots))
 
     def _build_use(self, slot: Slot, now_ms: int) -> rules.InactiveUse:
-        if slot.walsender_pid is not None:
+        if slot.walsender_pid in self._is_direct:  # a walsender can exit before it has been classified
             return rules.InactiveUse(streamed_ms=now_ms)
         use = self._uses.get(slot.name, rules.InactiveUse())
         if slot.marker is None and self._position is not None and use.streamed_ms is None:
@@ -119,8 +119,11 @@ class PrimarySlots:
         uses = dict(self._uses)
         requested_ms = monotonic_ms()
         counts = await self._store.read_decoded_counts()
+        changed = [name for name in inactive & counts.keys() & uses.keys() if counts[name] != uses[name].decoded_count]
+        if changed:
+            await self.refresh()  # the last sample may be too old to show a stream
         slowdown = self._require_observation().slowdown
-        for name in inactive & counts.keys() & uses.keys():
+        for name in changed:
             if self._uses.get(name) is uses[name]:  # otherwise the slot has streamed or been replaced meanwhile
                 self._uses[name] = rules.track_inactive_use(uses[name], counts[name], requested_ms, slowdown)
 
@@ -129,11 +132,12 @@ class PrimarySlots:
         is_unprotected = slot.is_unprotected
         # The former primary's value is needed until the gaps of the failover have been stored.
         is_stored = self._registry is not None and self._registry.position.timeline == self.epoch
-        is_direct = self._uses[slot.name].is_polled or self._is_direct.get(slot.walsender_pid or 0)
-        if is_direct is not None and (is_stored or slot_id.timeline == self.epoch):
+        if is_stored or slot_id.timeline == self.epoch:
             state = self._require_observation().cluster_state
             assert state is not None
-            is_unprotected = is_direct or not state.committed.quorum.num_sync
+            is_direct = self._is_direct.get(slot.walsender_pid or 0)
+            is_async = not state.committed.quorum.num_sync
+            is_unprotected = rules.is_unprotected(slot, self._uses[slot.name], is_direct=is_direct, is_async=is_async)
         was_unrecorded = slot.marker is None or slot.marker.is_unrecorded
         is_unrecorded = was_unrecorded and self.get_recorded_id(slot.name) != slot_id
         return SlotMarker(slot_id, self.epoch, True, is_unprotected, is_unrecorded)
@@ -261,9 +265,11 @@ class PrimarySlots:
         }
         yield from map(rules.describe_gap, report.gaps)
         for slot in rules.select_copied(self.slots):
-            was_direct = slot.walsender_pid is None and slot.is_unprotected and not report.is_async
-            if was_direct or self._is_direct.get(slot.walsender_pid or 0):
+            is_polled = slot.name in self._uses and self._uses[slot.name].is_polled
+            if is_polled or self._is_direct.get(slot.walsender_pid or 0):
                 yield rules.describe_direct_consumer(slot.name)
+            elif slot.walsender_pid is None and slot.is_unprotected and not report.is_async:
+                yield rules.describe_unprotected_slot(slot.name)
         for status in report.slots:
             is_overdue = now_ms - since_ms.get(status.name, now_ms) >= Timeouts.slot_ready_timeout_ms
             yield from rules.list_findings(status, is_overdue=is_overdue)

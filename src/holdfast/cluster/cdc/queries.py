@@ -17,7 +17,6 @@ from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
 from holdfast.postgres.config import get_slot_node
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, sync_directory, write_durably
@@ -169,7 +168,7 @@ class SlotStore:
 
     async def read_decoded_counts(self) -> dict[str, int]:
         """Return the number of transactions that each slot has decoded (manual, "pg_stat_replication_slots")."""
-        session = self._instance.get_session("activity", settings=NO_LOCK_WAIT)
+        session = self._instance.get_session("logical slot statistics")  # a slow answer must delay nothing else
         return {name: count or 0 for name, count in await session.fetch(_DECODED_QUERY)}
 
     async def read_capacity(self) -> tuple[int, bool, int]:

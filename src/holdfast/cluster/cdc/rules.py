@@ -246,6 +246,14 @@ def track_inactive_use(use: InactiveUse, decoded_count: int, requested_ms: int, 
     return InactiveUse(decoded_count=decoded_count, is_polled=use.is_polled or has_decoded)
 
 
+def is_unprotected(slot: Slot, use: InactiveUse, *, is_direct: bool | None, is_async: bool) -> bool:
+    """Return the new `SlotMarker.is_unprotected`. ``is_direct`` is None unless a sample has classified a walsender."""
+    if is_direct is not None:
+        return is_direct or is_async
+    # A proxy's announcement does not prove that a stream has followed, so it never clears the mark.
+    return slot.is_unprotected or use.is_polled or (is_async and use.streamed_ms is not None)
+
+
 def build_status(activity: ConsumerActivity, flush_lsn: Lsn, problems: dict[str, str | None]) -> SlotStatus:
     """Describe a slot. ``problems`` tells for each promotable standby why its copy is not ready."""
     slot = activity.slot
@@ -286,6 +294,14 @@ def describe_direct_consumer(name: str) -> Finding:
         f'the consumer of logical slot "{name}" does not stream through the proxy',
         "It can receive commits that a failover discards, and then skip others, so a failover loses the slot.",
         "Let the consumer use a replication connection to a proxy's read-write port, which `holdfast status` shows.",
+    )
+
+
+def describe_unprotected_slot(name: str) -> Finding:
+    return replace(
+        describe_direct_consumer(name),
+        message=f'logical slot "{name}" was last read past the proxy, or during asynchronous replication',
+        detail="A failover reports the slot as lost until its consumer has streamed through a proxy for a few seconds.",
     )
 
 

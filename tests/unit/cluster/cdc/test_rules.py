@@ -161,6 +161,26 @@ def test_slot_is_polled_if_it_decodes_without_a_known_stream(
     assert use.is_polled == is_polled
 
 
+@pytest.mark.parametrize(
+    ("was_unprotected", "use", "is_direct", "is_async", "expected"),
+    [
+        pytest.param(False, rules.InactiveUse(), None, True, False, id="unused"),
+        pytest.param(False, rules.InactiveUse(is_polled=True), None, False, True, id="polled"),
+        pytest.param(False, rules.InactiveUse(streamed_ms=0), None, False, False, id="brief"),
+        pytest.param(False, rules.InactiveUse(streamed_ms=0), None, True, True, id="brief and asynchronous"),
+        pytest.param(True, rules.InactiveUse(streamed_ms=0), None, False, True, id="only announced"),
+        pytest.param(True, rules.InactiveUse(streamed_ms=0), False, False, False, id="relayed"),
+        pytest.param(False, rules.InactiveUse(streamed_ms=0), True, False, True, id="direct"),
+    ],
+)
+def test_slot_is_unprotected_until_a_sample_shows_a_safe_stream(
+    was_unprotected: bool, use: rules.InactiveUse, is_direct: bool | None, is_async: bool, expected: bool
+) -> None:
+    assert SOURCE.marker is not None
+    slot = replace(SOURCE, marker=replace(SOURCE.marker, is_unprotected=was_unprotected))
+    assert rules.is_unprotected(slot, use, is_direct=is_direct, is_async=is_async) == expected
+
+
 def test_table_synchronization_slot_is_ready_nowhere() -> None:
     activity = rules.track_consumer(None, replace(SOURCE, name="pg_16400_sync_16390_7312", marker=None), 0, 0)
     assert "copy a table" in rules.build_status(activity, Lsn(600), {"n2": None}).not_ready_on["n2"]
