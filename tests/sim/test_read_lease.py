@@ -6,18 +6,21 @@ import asyncio
 import random
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from holdfast.agent.health_monitor import HealthMonitor
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsEntry, KeyPut
-from holdfast.proxy.routing.read_lease import ReadLease
+from holdfast.ha.read_fencing import compute_read_lease_ms
+from holdfast.proxy.routing.read_lease import CLOCK_DRIFT_FACTOR, ReadLease
 from holdfast.proxy.routing.router import Routing
 from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
-from tests.support.ha.builders import N1, N2, make_state
+from tests.support.ha.builders import N1, N2, make_state, observation
 
 KEYS = DcsKeys("main")
 STEP_S = 0.02
@@ -144,3 +147,31 @@ def test_one_suspension_does_not_cause_a_long_lease(setup: Setup) -> None:
         setup.run(2.1)
         assert setup.list_epochs() == []
         setup.loop.thaw(setup.process)
+
+
+def test_agent_sustains_the_lease_although_commits_and_requests_are_slow(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def commit(epoch: int) -> None:
+        await asyncio.sleep(0.15)
+
+    async def ask_agent() -> None:
+        started_s = setup.loop.time()
+        await asyncio.sleep(0.1)
+        monitor.renew_quorum_heartbeat()
+        lease_ms = compute_read_lease_ms(o, 0, monitor.get_health().quorum_heartbeat)
+        await asyncio.sleep(0.1)
+        setup.lease._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * lease_ms / 1000)
+
+    o = observation()
+    o = replace(o, server=replace(o.server, synchronous_standby_names=f"ANY 1 ({N2})"))
+    server = Mock(write_heartbeat=commit, write_quorum_heartbeat=commit)
+    monitor = HealthMonitor(server, Timeouts(), lambda: True, lambda: 1)
+    monkeypatch.setattr(setup.lease, "_renew_from_primary", ask_agent)
+    setup.loop.spawn(SimulatedProcess("agent"), monitor._write_heartbeats())
+    setup.promote(N2)
+    setup.run(2)
+    setup.dcs.set_fault(DcsFault.REFUSED)
+    for _ in range(round(30 / STEP_S)):
+        setup.loop.run_until(setup.loop.time() + STEP_S)
+        assert setup.lease.deadline.is_valid()

@@ -837,6 +837,7 @@ class Agent:
     def fresh_for_ms(self) -> int:
         if self._last_observation is None or not self.serves_writes():
             return 0
+        self._health_monitor.renew_quorum_heartbeat()
         lease_left_ms = (self._leased_until_ms() or 0) - monotonic_ms()
         return compute_read_lease_ms(
             self._last_observation, lease_left_ms, self._health_monitor.get_health().quorum_heartbeat

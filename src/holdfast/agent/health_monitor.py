@@ -260,9 +260,20 @@ class HealthMonitor:
         if not self._has_heartbeats and self._serves_writes():
             self._start_heartbeats()
 
+    def renew_quorum_heartbeat(self) -> None:
+        """Write the next quorum heartbeat early, because a proxy's read lease depends on it."""
+        last = self._quorum_commit.get_timing()
+        if last.age_ms is None or last.latency_ms is None or not self._serves_writes():
+            return
+        if last.age_ms + last.latency_ms >= self._timeouts.read_lease_ms / 4:
+            self._start_quorum_heartbeat()
+
     def _start_heartbeats(self) -> None:
         self._has_heartbeats = True
         self._local_commit.start(lambda: self._server.write_heartbeat(self._epoch()))
+        self._start_quorum_heartbeat()
+
+    def _start_quorum_heartbeat(self) -> None:
         self._quorum_commit.start(lambda: self._server.write_quorum_heartbeat(self._epoch()))
 
     async def _write_heartbeats(self) -> None:

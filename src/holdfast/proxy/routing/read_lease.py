@@ -43,7 +43,7 @@ _RENEWAL_FRACTION = 0.25
 _UNUSED_RENEWAL_FRACTION = 0.42
 """The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
-"""Shortest pause between two requests to the other region, relative to ``read_lease_ms``."""
+"""Shortest pause between two requests to the primary's agent, relative to ``read_lease_ms``."""
 _LAPSES_BEFORE_LONG_LEASE = 4
 """Consecutive signs that the lease is too short. A single outage or suspension causes up to three."""
 
@@ -187,14 +187,17 @@ class ReadLease:
 
     async def _run_primary_fallback(self) -> None:
         lease_s = self._timeouts.read_lease_ms / 1000
+        request_s = 0.0
         while True:
-            pause_s = lease_s / 4
+            pause_s = max(lease_s * _MIN_PAUSE_FRACTION, lease_s / 4 - request_s)
             if self._routing.is_standby_region:  # a response takes long, and every lapse would hold clients
                 pause_s = min(pause_s, max(lease_s * _MIN_PAUSE_FRACTION, self._remaining_s - lease_s / 2))
             await schedule.delay(pause_s)
             ttl_s = self._timeouts.proxy_lease_s if self._record is None else self._record.lease.ttl_s
+            started_s = self.deadline.now_s()
             if self._routing.is_standby_region or self._remaining_s < ttl_s / 2:
                 await self._renew_from_primary()
+            request_s = self.deadline.now_s() - started_s
 
     @property
     def _remaining_s(self) -> float:
