@@ -231,7 +231,7 @@ class InactiveUse:
     """The use of a slot since its last known stream. The time is monotonic."""
 
     streamed_ms: int | None = None
-    """When a sample last showed a walsender, or a proxy announced one."""
+    """The last time that a sample showed a walsender, or a proxy announced one."""
     decoded_count: int | None = None
     is_polled: bool = False
     """True if the slot was read with SQL functions, or on a direct connection that no sample has shown."""
