@@ -216,7 +216,8 @@ async def test_unrecorded_slot_holds_only_its_own_consumer(publisher: Publisher)
     creator = await publisher.run("pg_recvlogical", "-S", "new", "--create-slot")
     consumer = await publisher.consume()
     await until(lambda: min(publisher.refusals.values()) >= 2)
-    await publisher.wait_for_replies()
+    is_active = "SELECT active FROM pg_replication_slots WHERE slot_name = 's'"
+    assert await publisher.lab.execute("a", is_active) == [(False,)]
     assert consumer.output == ""
     del publisher.refusals["s"]
     await consumer.wait_for("'kept'")
