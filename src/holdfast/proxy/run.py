@@ -867,6 +867,7 @@ class Proxy:
             "serving": self.is_serving(),
             "dcs_connected": self.routing.is_dcs_connected,
             "dcs_outage_ms": self.routing.dcs_outage_ms,
+            "read_lease_lapse_ms": self._read_lease.lapse_ms,
             "phase": cluster_state.phase.value if cluster_state is not None else None,
             "epoch": self.routing.epoch,
             "primary": primary.node if primary is not None else None,

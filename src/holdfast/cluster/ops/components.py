@@ -64,6 +64,12 @@ def is_reconnecting(status: ProxyStatus) -> bool:
     return not status["dcs_connected"] and outage_ms is not None and outage_ms < COMMAND_DCS_TIMEOUT_MS
 
 
+def is_renewing_lease(status: ProxyStatus) -> bool:
+    """Return whether the proxy knows the primary and its read lease has only just lapsed, as on a saturated host."""
+    lapse_ms = status.get("read_lease_lapse_ms")
+    return lapse_ms is not None and lapse_ms < COMMAND_DCS_TIMEOUT_MS and status["primary"] is not None
+
+
 def assess_proxy(response: ProxyResponse, closed: Mapping[str, str], *, serving: bool) -> ProxyFacts:
     """Interpret a response. ``closed`` has the error for each client address that accepts no connection."""
     proxy = response.proxy
@@ -71,9 +77,10 @@ def assess_proxy(response: ProxyResponse, closed: Mapping[str, str], *, serving:
     if status is None:
         return ProxyFacts(proxy, f"It {response.problem}." if response.was_queried else None)
     problem = closed.get(proxy.write_address)
+    has_route = status["serving"] or is_renewing_lease(status)
     if not status["dcs_connected"] and not is_reconnecting(status):
         problem = "It cannot reach etcd, so it would not learn of a failover."
-    elif status["dcs_connected"] and serving and not status["serving"] and status["switchover_target"] is None:
+    elif status["dcs_connected"] and serving and not has_route and status["switchover_target"] is None:
         problem = "It has no route to the primary."
     vip = status.get("virtual_address")
     if vip is not None and vip["is_holder"] and (error := closed.get(proxy.virtual_write_address or "")):

@@ -179,7 +179,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
-        "circuit_open reads_excluded admission_limited proxy_reconnecting",
+        "circuit_open reads_excluded admission_limited proxy_reconnecting proxy_slow",
         Area.NOW,
         "runbooks/findings.md",
         "The proxy lifts the restriction when its cause has ended. `holdfast check now` shows the current causes.",

@@ -320,6 +320,7 @@ class ProxyStatus(TypedDict):
     serving: bool
     dcs_connected: bool
     dcs_outage_ms: int | None
+    read_lease_lapse_ms: NotRequired[int | None]
     phase: str | None
     epoch: int
     primary: str | None

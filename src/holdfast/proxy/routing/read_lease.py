@@ -104,6 +104,14 @@ class ReadLease:
         """A late response extends nothing, but abandoning the request would cost a slow agent another TLS handshake."""
         self._log_limit = LogRateLimiter(lines=1)
 
+    @property
+    def lapse_ms(self) -> int | None:
+        """Time since the lease expired, or None if it is valid or has never been."""
+        remaining_s = self._remaining_s
+        if remaining_s > 0 or math.isinf(remaining_s):
+            return None
+        return round(-1000 * remaining_s)
+
     async def run(self) -> None:
         """Renew the lease through the DCS, or through the primary's agent if that fails, until cancelled."""
         async with asyncio.TaskGroup() as group:

@@ -116,6 +116,7 @@ class ServiceStatus:
         status["dcs_connected"] = all(document["dcs_connected"] for document in current)
         outages_ms = [document.get("dcs_outage_ms") for document in current]
         status["dcs_outage_ms"] = max((outage_ms for outage_ms in outages_ms if outage_ms is not None), default=None)
+        status["read_lease_lapse_ms"] = _find_longest_lapse_ms(current)
         # The metrics name only the first databases, so the order must not depend on which worker has used them.
         databases = status["databases"]
         self._database_order |= dict.fromkeys(databases)
@@ -139,6 +140,18 @@ class ServiceStatus:
 
     def metrics(self) -> bytes:
         return render_proxy_metrics(self.status(), Policy.from_json(self._policy), self._tls)
+
+
+def _find_longest_lapse_ms(documents: Sequence[ProxyStatus]) -> int | None:
+    """Return the longest lapse of a read lease, or None if a worker does not serve for another reason."""
+    lapses_ms = []
+    for document in documents:
+        lapse_ms = document.get("read_lease_lapse_ms")
+        if lapse_ms is not None:
+            lapses_ms.append(lapse_ms)
+        elif not document["serving"]:
+            return None
+    return max(lapses_ms, default=None)
 
 
 def _build_finding(slot: WorkerSlot) -> Finding:
