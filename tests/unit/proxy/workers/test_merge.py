@@ -10,6 +10,7 @@ from holdfast.api.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast.proxy.workers.service_status import _find_longest_lapse_ms
 from holdfast.proxy.workers.show_merge import merge_rows
 from holdfast.proxy.workers.status_merge import (
     _CUMULATIVE,
@@ -82,3 +83,12 @@ def test_merge_rules_name_declared_keys() -> None:
             fields = get_type_hints(kind) if is_typeddict(kind) else {key: get_args(kind)[1]}
             assert key in fields, path
             kind = fields[key]
+
+
+def test_lapse_of_one_worker_does_not_hide_the_failure_of_another() -> None:
+    serving: Any = {"serving": True, "read_lease_lapse_ms": None}
+    lapsed: Any = {"serving": False, "read_lease_lapse_ms": 300}
+    failed: Any = {"serving": False, "read_lease_lapse_ms": None}
+    assert _find_longest_lapse_ms([serving]) is None
+    assert _find_longest_lapse_ms([serving, lapsed, lapsed | {"read_lease_lapse_ms": 200}]) == 300
+    assert _find_longest_lapse_ms([lapsed, failed]) is None
