@@ -11,11 +11,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
-from holdfast.api.agent_client import AgentClient, AgentUnavailableError, retry_on_timeout
+from holdfast.api.agent_client import AgentClient, AgentTimeoutError, AgentUnavailableError, retry_on_timeout
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.settings import ClientSettings
 from holdfast.core.config.timeouts import (
+    CLIENT_PORT_TIMEOUT_S,
     COMMAND_DCS_TIMEOUT_MS,
     COMMAND_REQUEST_TIMEOUT_S,
     CommandTimeouts,
@@ -64,8 +66,10 @@ class ClusterClient:
         self.timeouts = CommandTimeouts()
         self.wait_limit_s = math.inf
         """See `AgentClient.wait_limit_s`. Views set it, because they can show the data of the other sources."""
-        self.report_errors: dict[str, str] = {}
+        self.report_errors: dict[str, AgentUnavailableError] = {}
         """By agent, the error of the last request for its report that failed."""
+        self._has_lease: dict[str, bool | None] = {}
+        """By URL, the last result of `_read_has_lease`."""
         self._keys = DcsKeys(self.name)
         self._dcs: Dcs | None = None
         self._http: ClientSession | None = None
@@ -163,6 +167,11 @@ class ClusterClient:
 
     async def _is_alive(self, url: str) -> bool:
         """Return whether the agent or proxy at ``url`` still renews its lease in the DCS."""
+        self._has_lease[url] = await self._read_has_lease(url)
+        return self._has_lease[url] is True
+
+    async def _read_has_lease(self, url: str) -> bool | None:
+        """Return whether the process at ``url`` has a lease, or None if the DCS does not tell."""
         keys = {address.api_url: self._keys.node(name) for name, address in self.topology.addresses.items()}
         proxies = {proxy.api_url: proxy.process_name for proxy in self.topology.proxies}
         with contextlib.suppress(HoldfastError, TimeoutError):
@@ -172,7 +181,24 @@ class ClusterClient:
                 if url in proxies:
                     leases = await self.dcs().list(f"{self._keys.proxy_epoch(proxies[url])}/")
                     return bool(leases.entries)
-        return False
+        return None
+
+    async def may_be_slow(self, url: str, error: AgentUnavailableError) -> bool:
+        """Return whether the agent or proxy at ``url`` may be working although a request has failed with ``error``.
+
+        That requires a timeout, a lease that is not known to have expired, and a port that accepts connections. The
+        kernel of a saturated host still accepts them, unlike a lost host or a firewall.
+        """
+        if not isinstance(error, AgentTimeoutError) or self._has_lease.get(url) is False:
+            return False
+        address = urlsplit(url)
+        try:
+            async with Wait(CLIENT_PORT_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(address.hostname, address.port or address.scheme)
+        except (OSError, UnicodeError):
+            return False
+        writer.transport.abort()
+        return True
 
     async def use_dcs_endpoints(self, endpoints: tuple[str, ...]) -> None:
         """Replace ``dcs.endpoints`` for this client, whose file may not list the current members of etcd."""
@@ -277,7 +303,7 @@ class ClusterClient:
             try:
                 return await self.client_for(self.api_url(name)).fetch_report(timeout_ms)
             except AgentUnavailableError as error:
-                self.report_errors[name] = str(error)
+                self.report_errors[name] = error
                 return None
 
         return dict(zip(names, await asyncio.gather(*map(fetch, names)), strict=True))

@@ -31,6 +31,7 @@ class ProxyResponse:
     serves_other_cluster: bool = False
     answers_clients: bool = False
     """True if a proxy without an API has responded on its read-write port."""
+    error: AgentUnavailableError | None = None
 
 
 async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
@@ -61,7 +62,7 @@ async def query_proxy(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyRespon
     try:
         status = await cluster.client_for(proxy.api_url).fetch_proxy_status(get_proxy_api_name(proxy))
     except AgentUnavailableError as error:
-        return ProxyResponse(proxy, problem=f"does not respond ({error})")
+        return ProxyResponse(proxy, problem=f"does not respond ({error})", error=error)
     if (served := status.get("cluster", cluster.name)) != cluster.name:
         problem = f"serves cluster {served} after a major upgrade"
         return ProxyResponse(proxy, problem=problem, was_queried=False, serves_other_cluster=True)

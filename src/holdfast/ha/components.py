@@ -38,6 +38,7 @@ class ProxyFacts:
     problem: str | None = None
     failures: tuple[RehearsalFailure, ...] = ()
     virtual_address: VirtualAddressStatus | None = None
+    may_be_slow: bool = False
 
 
 def find_proxy_host(topology: ClusterTopology, proxy: ProxyRecord) -> str:
@@ -67,24 +68,27 @@ def list_components(
     proxies: Sequence[ProxyFacts],
     proxy_hosts: Collection[str],
     report_errors: Mapping[str, str] | None = None,
+    slow_agents: Collection[str] = (),
 ) -> tuple[Component, ...]:
     """Return every declared component. ``reports`` has an entry for each voter, which is None after an error."""
     return (
-        *_list_agents(topology, reports, report_errors or {}),
+        *_list_agents(topology, reports, report_errors or {}, slow_agents),
         *_list_dcs_members(topology, reports),
         *_list_proxies(topology, proxies, proxy_hosts),
         *_list_vip_services(topology, proxies),
     )
 
 
-def _list_agents(topology: ClusterTopology, reports: NodeReports, errors: Mapping[str, str]) -> Iterator[Component]:
+def _list_agents(
+    topology: ClusterTopology, reports: NodeReports, errors: Mapping[str, str], slow: Collection[str]
+) -> Iterator[Component]:
     for name, report in reports.items():
         address = topology.addresses.get(name)
         host = "" if address is None else identify_host(topology, parse_hostname(address.api_url))
         error = f" ({errors[name]})" if name in errors else ""
         problem = f"It does not respond{error}." if report is None else None
         failures = report.rehearsals.failures if report and report.rehearsals else ()
-        yield Component(ComponentKind.AGENT, name, host or name, problem, failures)
+        yield Component(ComponentKind.AGENT, name, host or name, problem, failures, name in slow)
 
 
 def _list_dcs_members(topology: ClusterTopology, reports: NodeReports) -> Iterator[Component]:
@@ -113,7 +117,7 @@ def _list_proxies(
     for proxy in proxies:
         host = find_proxy_host(topology, proxy.record)
         absent.discard(host)
-        yield Component(ComponentKind.PROXY, proxy.record.name, host, proxy.problem, proxy.failures)
+        yield Component(ComponentKind.PROXY, proxy.record.name, host, proxy.problem, proxy.failures, proxy.may_be_slow)
     for host in sorted(absent):
         yield Component(ComponentKind.PROXY, host, host, "It is not running, or has not published its address in etcd.")
     if not proxies and not absent:
@@ -144,7 +148,10 @@ def _list_services_of_address(topology: ClusterTopology, proxies: Sequence[Proxy
 
 
 def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
-    """Yield an alarm for each missing component, and for each failed rehearsal that a missing one does not explain."""
+    """Yield a finding for each missing component, and for each failed rehearsal that a missing one does not explain.
+
+    All are alarms, except that the state of a component which may only be slow is unknown.
+    """
     missing = {(component.kind, component.name) for component in components if component.problem is not None}
     for component in components:
         subject = component.name
@@ -161,6 +168,13 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
 
 
 def _describe_missing(component: Component, problem: str) -> Finding:
+    if component.may_be_slow:
+        message = f"the state of the {component.kind} is unknown, because its response is late"
+        detail = f"{problem} Its port accepts connections."
+        hint = (
+            f"Check the load of {component.host or 'its host'}. If that is low, read the log of the {component.kind}."
+        )
+        return Finding("not_examined", Severity.UNKNOWN, message, detail, hint)
     if component.kind is ComponentKind.AGENT:
         return HealthCondition.AGENT_UNREACHABLE.describe(problem)
     is_proxy = component.kind is ComponentKind.PROXY

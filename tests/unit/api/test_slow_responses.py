@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -13,18 +15,22 @@ from aiohttp import web
 from holdfast.api import agent_client
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.proxy_status import query_proxies
 from holdfast.api.service import ServiceRoute
+from holdfast.cluster.ops.components import survey_components
 from holdfast.cluster.ops.failover_check import forecast_failover, read_forecast
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.ha.components import describe_components
 from holdfast.health.checks.types import HealthReport
 from holdfast.health.response.operations import diagnose
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.dcs.cluster_client import create_client
 from tests.support.ha.builders import N2, N3, make_state, report
+from tests.support.ports import free_port
 
 KEYS = DcsKeys("main")
 
@@ -41,7 +47,8 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ClusterClient]:
 
     finished = asyncio.Event()
     routes = ServiceRoute("GET", "/slow", respond_late), ServiceRoute("GET", "/hung", never_respond)
-    async with serve_routes(tmp_path, *routes) as client:
+    reports = ServiceRoute("GET", "/node", never_respond), ServiceRoute("GET", "/status", never_respond)
+    async with serve_routes(tmp_path, *routes, *reports) as client:
         client._dcs = MemoryDcs("main")
         yield client
         finished.set()
@@ -93,6 +100,39 @@ async def test_view_stops_extending_a_timeout_at_its_limit(
     with pytest.raises(AgentTimeoutError):
         await cluster.agent_client(NODE).get("/hung", bytes, 10)
     assert is_alive.await_count == 2
+
+
+@pytest.mark.parametrize(
+    ("has_lease", "codes"),
+    [(True, ["not_examined"] * 2), (None, ["not_examined"] * 2), (False, ["agent_unreachable", "proxy_unavailable"])],
+    ids=["lease", "etcd-down", "lease-expired"],
+)
+async def test_late_response_is_an_alarm_only_after_the_lease_has_expired(
+    cluster: ClusterClient, monkeypatch: pytest.MonkeyPatch, has_lease: bool | None, codes: list[str]
+) -> None:
+    proxy = ProxyRecord("db1:1", "db1:1", "db1:2", cluster.api_url(NODE))
+    cluster.topology = replace(cluster.topology, proxies=(proxy,))
+    cluster.wait_limit_s = 0.02
+    monkeypatch.setattr(agent_client, "PROXY_STATUS_TIMEOUT_MS", 10)
+    # The routes of this server, unlike those of an agent, all require the token.
+    monkeypatch.setattr(cluster, "client_for", partial(cluster.client_for, headers=cluster.auth_headers))
+    if has_lease:
+        await cluster.dcs().put(KEYS.node(NODE), b"")
+    if has_lease is None:
+        monkeypatch.setattr(cluster.dcs(), "get", AsyncMock(side_effect=DcsUnavailableError("")))
+    reports = await cluster._fetch_reports((NODE,), 10)
+    survey = await survey_components(cluster, reports, await query_proxies(cluster), {}, serving=True)
+    findings = tuple(describe_components(survey.components))
+    assert [finding.code for finding in findings] == codes
+    assert all(component.problem for component in survey.components)
+    assert not HealthReport(True, findings).healthy
+
+
+async def test_process_is_not_slow_if_its_port_is_closed_or_it_returns_an_error(cluster: ClusterClient) -> None:
+    timeout = AgentTimeoutError("timed out")
+    assert await cluster.may_be_slow(cluster.api_url(NODE), timeout)
+    assert not await cluster.may_be_slow(f"http://127.0.0.1:{free_port()}", timeout)
+    assert not await cluster.may_be_slow(cluster.api_url(NODE), AgentUnavailableError("its certificate has expired"))
 
 
 async def test_status_keeps_its_data_and_is_unhealthy_if_etcd_fails_midway(monkeypatch: pytest.MonkeyPatch) -> None:

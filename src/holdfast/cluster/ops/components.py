@@ -7,8 +7,9 @@ import socket
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import ProxyResponse, query_proxy
 from holdfast.api.requests import record_audit_event
@@ -52,10 +53,30 @@ async def survey_components(
     removed_hosts = {host for host, record in proxy_hosts.items() if record.is_removed}
     removed = tuple(proxy for proxy in topology.proxies if find_proxy_host(topology, proxy) in removed_hosts)
     responses = tuple(r for r in answers if r.status is not None or r.proxy not in removed)
-    closed = await _find_closed_addresses(responses)
-    proxies = [assess_proxy(response, closed, serving=serving) for response in responses]
-    components = list_components(topology, reports, proxies, proxy_hosts.keys() - removed_hosts, cluster.report_errors)
+    silent = {name for name, report in reports.items() if report is None}
+    agent_errors = {name: error for name, error in cluster.report_errors.items() if name in silent}
+    agent_urls = {name: address.api_url for name, address in topology.addresses.items() if name in agent_errors}
+    errors_by_url = {url: agent_errors[name] for name, url in agent_urls.items()}
+    errors_by_url |= {r.proxy.api_url: r.error for r in responses if r.proxy.api_url and r.error}
+    closed, slow_urls = await asyncio.gather(_find_closed_addresses(responses), _find_slow_urls(cluster, errors_by_url))
+    proxies = [
+        replace(assess_proxy(response, closed, serving=serving), may_be_slow=response.proxy.api_url in slow_urls)
+        for response in responses
+    ]
+    components = list_components(
+        topology,
+        reports,
+        proxies,
+        proxy_hosts.keys() - removed_hosts,
+        {name: str(error) for name, error in agent_errors.items()},
+        {name for name, url in agent_urls.items() if url in slow_urls},
+    )
     return ComponentSurvey(components, responses, removed)
+
+
+async def _find_slow_urls(cluster: ClusterClient, errors_by_url: Mapping[str, AgentUnavailableError]) -> set[str]:
+    answers = await asyncio.gather(*(cluster.may_be_slow(url, error) for url, error in errors_by_url.items()))
+    return {url for url, may_be_slow in zip(errors_by_url, answers, strict=True) if may_be_slow}
 
 
 def is_reconnecting(status: ProxyStatus) -> bool:

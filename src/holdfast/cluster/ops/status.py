@@ -285,6 +285,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     tolerated = tolerance.summary
     findings = collect_component_findings(reports, cluster.nodes, survey)
     is_impaired = any(f.is_serious or f == _PROXY_RECONNECTING for found in findings.values() for f in found)
+    is_complete = not any(component.may_be_slow for component in survey.components)
     leader_report = reports.get(leader.node) if leader else None
     operations = await _read_operations(cluster, leader_report) if running and reachable else _Operations()
     return ClusterStatus(
@@ -309,6 +310,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         healthy=supervised
         and reachable
         and not is_impaired
+        and is_complete
         and snapshot is not None
         and is_healthy(snapshot, tolerance),
         nodes=nodes,
