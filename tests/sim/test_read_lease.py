@@ -139,6 +139,22 @@ def test_lease_becomes_continuous_on_a_slow_dcs_and_short_again_afterwards(setup
     assert setup.list_epochs() == []
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_lapses_are_shorter_than_the_hold_timeout_while_a_slow_dcs_keeps_failing(setup: Setup, seed: int) -> None:
+    rng = random.Random(seed)
+    setup.promote(N1)
+    setup.run(2)
+    setup.dcs.delay_s = 0.3
+    setup.run(20)
+    for _ in range(20):
+        for fault, duration_s in ((DcsFault.TIMEOUT, rng.uniform(1, 4)), (DcsFault.NONE, rng.uniform(1, 5))):
+            setup.dcs.set_fault(fault)
+            for _ in range(int(duration_s / 0.1)):
+                setup.dcs.delay_s = 0.6 * rng.uniform(0.2, 1.8)
+                setup.run(0.1)
+                assert (setup.lease.lapse_ms or 0) < Timeouts().hold_timeout_ms
+
+
 def test_one_suspension_does_not_cause_a_long_lease(setup: Setup) -> None:
     setup.promote(N1)
     for _ in range(4):

@@ -7,8 +7,8 @@ primary is serving. The other region's candidate does not see these records, so 
 extends the lease.
 
 The proxy on the primary's host is lost together with the primary. It uses a lease that expires while that failure is
-being detected, unless its renewals are too slow for one. A proxy whose lease keeps lapsing although the DCS responds
-requests a longer one, for which a candidate then waits.
+being detected, unless its renewals are too slow for one. A proxy whose lease keeps lapsing, or stays lapsed while its
+renewals fail, requests a longer one, for which a candidate then waits.
 """
 
 from __future__ import annotations
@@ -131,6 +131,9 @@ class ReadLease:
             except (DcsUnavailableError, TimeoutError) as error:
                 if isinstance(error, TimeoutError):
                     timeout.record_timeout(timeout.current_s)
+                # A DCS that keeps electing leaders completes too few renewals to show that the lease is too short.
+                if self._needs_long_lease or (self.lapse_ms or 0) / 1000 > self._long_ttl_s / 2:
+                    self._prefer_long_lease()
                 log.debug("read_lease.dcs_unavailable", error=str(error))
                 await schedule.back_off(self._timeouts.dcs_retry_interval_ms / 1000)
                 continue
