@@ -17,7 +17,9 @@ from typing import Final
 import psycopg
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.system.waiting import Wait
 from holdfast_lab.drill.campaign import archive_logs
 from holdfast_lab.drill.checks.history_checker import check_history, longest_gap_ms
 from holdfast_lab.drill.errors import FaultInjectionError
@@ -132,8 +134,18 @@ class _StarvationRun:
         self._expect(stall_ms < Timeouts().hold_timeout_ms, f"no commit was acknowledged for {stall_ms:.0f} ms")
         failed = load.history.errors + load.history.unknown
         self._expect(failed == 0, f"{failed} writes failed before the primary was killed")
-        state = await self._cluster.read_cluster_state()
+        state = await self._read_cluster_state()
         self._expect(state is not None and state.epoch == 1, "an election was held although the primary was working")
+
+    async def _read_cluster_state(self) -> ClusterState | None:
+        """Read the cluster state as soon as etcd, which is starved too, has a leader."""
+        wait = Wait(_TIMEOUTS.starved_step_timeout_s)
+        while True:
+            try:
+                return await self._cluster.read_cluster_state()
+            except DcsUnavailableError:
+                if not await wait.pause():
+                    raise
 
     async def _check_commands(self, until_s: float, *, is_starved: bool) -> None:
         for command in itertools.cycle(COMMAND_CHECKS):
