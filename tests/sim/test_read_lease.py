@@ -155,7 +155,7 @@ def test_lapses_are_shorter_than_the_hold_timeout_while_a_slow_dcs_keeps_failing
                 assert (setup.lease.lapse_ms or 0) < Timeouts().hold_timeout_ms
 
 
-def test_one_suspension_does_not_cause_a_long_lease(setup: Setup) -> None:
+def test_one_short_suspension_does_not_cause_a_long_lease(setup: Setup) -> None:
     setup.promote(N1)
     for _ in range(4):
         setup.run(2)

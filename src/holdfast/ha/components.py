@@ -169,12 +169,11 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
 
 def _describe_missing(component: Component, problem: str) -> Finding:
     if component.may_be_slow:
-        message = f"the state of the {component.kind} is unknown, because its response is late"
-        detail = f"{problem} Its port accepts connections."
+        message = f"the {component.kind} is slow, and it is unknown whether it works"
         hint = (
             f"Check the load of {component.host or 'its host'}. If that is low, read the log of the {component.kind}."
         )
-        return Finding("not_examined", Severity.UNKNOWN, message, detail, hint)
+        return Finding("component_slow", Severity.UNKNOWN, message, problem, hint)
     if component.kind is ComponentKind.AGENT:
         return HealthCondition.AGENT_UNREACHABLE.describe(problem)
     is_proxy = component.kind is ComponentKind.PROXY

@@ -8,8 +8,10 @@ import pytest
 
 from holdfast.api.proxy_status import ProxyResponse
 from holdfast.cluster.ops import components
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import DcsLease
+from holdfast.health.checks.types import HealthReport
 from holdfast.proxy.run import Proxy
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.ha.components import check_proxies
@@ -20,10 +22,14 @@ from tests.support.proxy.servers import Server
 pytestmark = pytest.mark.live
 
 
-def list_codes(proxy: Proxy, *, serving: bool = False) -> list[str]:
+def list_findings(proxy: Proxy, *, serving: bool) -> tuple[Finding, ...]:
     response = ProxyResponse(ProxyRecord.build("db1", "127.0.0.1", 1, 2, 3), proxy.status())
     findings = check_proxies([response], serving=serving)
-    return [finding.code for found in findings.values() for finding in found]
+    return tuple(finding for found in findings.values() for finding in found)
+
+
+def list_codes(proxy: Proxy, *, serving: bool = False) -> list[str]:
+    return [finding.code for finding in list_findings(proxy, serving=serving)]
 
 
 async def test_short_outage_is_a_warning_and_a_long_one_an_alarm(
@@ -40,7 +46,7 @@ async def test_short_outage_is_a_warning_and_a_long_one_an_alarm(
     await until(lambda: not list_codes(proxy))
 
 
-async def test_short_lapse_of_the_read_lease_is_a_warning_and_a_long_one_an_alarm(
+async def test_short_lapse_of_the_read_lease_is_unknown_and_a_long_one_an_alarm(
     cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_responding = asyncio.Event()
@@ -55,7 +61,8 @@ async def test_short_lapse_of_the_read_lease_is_a_warning_and_a_long_one_an_alar
     await until(proxy.is_serving)
     monkeypatch.setattr(cluster.dcs, "keep_alive", keep_alive_late)
     await until(lambda: not proxy.is_serving())
-    assert list_codes(proxy, serving=True) == ["proxy_slow"]
+    assert list_codes(proxy, serving=True) == ["component_slow"]
+    assert not HealthReport(True, list_findings(proxy, serving=True)).healthy
     monkeypatch.setattr(components, "COMMAND_DCS_TIMEOUT_MS", 50)
     await until(lambda: list_codes(proxy, serving=True) == ["proxy_unavailable"])
     is_responding.set()

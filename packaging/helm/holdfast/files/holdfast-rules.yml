@@ -272,7 +272,7 @@ groups:
           runbook: "holdfast manual runbooks/alerts#holdfasthostlossnottolerated"
       - alert: HoldfastComponentFailing
         expr: |
-          max by (cluster) (holdfast_cluster_findings{code=~"component_missing|proxy_unavailable|rehearsal_failed"}) > 0
+          max by (cluster) (holdfast_cluster_findings{code=~"component_missing|component_slow|proxy_unavailable|rehearsal_failed"}) > 0
         for: 3m
         labels: {service: holdfast, severity: warning}
         annotations:

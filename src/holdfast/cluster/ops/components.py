@@ -7,7 +7,7 @@ import socket
 import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -60,7 +60,7 @@ async def survey_components(
     errors_by_url |= {r.proxy.api_url: r.error for r in responses if r.proxy.api_url and r.error}
     closed, slow_urls = await asyncio.gather(_find_closed_addresses(responses), _find_slow_urls(cluster, errors_by_url))
     proxies = [
-        replace(assess_proxy(response, closed, serving=serving), may_be_slow=response.proxy.api_url in slow_urls)
+        assess_proxy(response, closed, serving=serving, is_late=response.proxy.api_url in slow_urls)
         for response in responses
     ]
     components = list_components(
@@ -85,29 +85,35 @@ def is_reconnecting(status: ProxyStatus) -> bool:
     return not status["dcs_connected"] and outage_ms is not None and outage_ms < COMMAND_DCS_TIMEOUT_MS
 
 
-def is_renewing_lease(status: ProxyStatus) -> bool:
+def _is_renewing_lease(status: ProxyStatus) -> bool:
     """Return whether the proxy knows the primary and its read lease has only just lapsed, as on a saturated host."""
     lapse_ms = status.get("read_lease_lapse_ms")
     return lapse_ms is not None and lapse_ms < COMMAND_DCS_TIMEOUT_MS and status["primary"] is not None
 
 
-def assess_proxy(response: ProxyResponse, closed: Mapping[str, str], *, serving: bool) -> ProxyFacts:
-    """Interpret a response. ``closed`` has the error for each client address that accepts no connection."""
+def assess_proxy(
+    response: ProxyResponse, closed: Mapping[str, str], *, serving: bool, is_late: bool = False
+) -> ProxyFacts:
+    """Interpret a response. ``closed`` has the error for each client address that accepts no connection.
+
+    ``is_late`` is the result of `ClusterClient.may_be_slow` for a proxy that has not responded.
+    """
     proxy = response.proxy
     status = response.status
     if status is None:
-        return ProxyFacts(proxy, f"It {response.problem}." if response.was_queried else None)
+        return ProxyFacts(proxy, f"It {response.problem}." if response.was_queried else None, may_be_slow=is_late)
     problem = closed.get(proxy.write_address)
-    has_route = status["serving"] or is_renewing_lease(status)
+    may_be_slow = False
     if not status["dcs_connected"] and not is_reconnecting(status):
         problem = "It cannot reach etcd, so it would not learn of a failover."
-    elif status["dcs_connected"] and serving and not has_route and status["switchover_target"] is None:
-        problem = "It has no route to the primary."
+    elif status["dcs_connected"] and serving and not status["serving"] and status["switchover_target"] is None:
+        may_be_slow = problem is None and _is_renewing_lease(status)
+        problem = "Its read lease has lapsed, so it holds writes." if may_be_slow else "It has no route to the primary."
     vip = status.get("virtual_address")
     if vip is not None and vip["is_holder"] and (error := closed.get(proxy.virtual_write_address or "")):
         vip = VirtualAddressStatus(is_holder=True, problem=f"{error} {vip['problem'] or ''}".rstrip())
     rehearsals = get_adapter(RehearsalReport).validate_python(status.get("rehearsals", {}))
-    return ProxyFacts(proxy, problem, rehearsals.failures, vip)
+    return ProxyFacts(proxy, problem, rehearsals.failures, vip, may_be_slow)
 
 
 async def _find_closed_addresses(responses: Sequence[ProxyResponse]) -> dict[str, str]:

@@ -16,7 +16,7 @@ from holdfast.api.procedure.types import ProcedureStatus
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
 from holdfast.backup.operations import read_backup_status
 from holdfast.backup.summary import BackupStatus
-from holdfast.cluster.ops.components import ComponentSurvey, is_reconnecting, is_renewing_lease, survey_components
+from holdfast.cluster.ops.components import ComponentSurvey, is_reconnecting, survey_components
 from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.cluster.ops.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
@@ -474,13 +474,6 @@ _PROXY_RECONNECTING = Finding(
     "etcd may be electing a leader.",
     "Run the command again in a few seconds.",
 )
-_PROXY_RENEWING_LEASE = Finding(
-    "proxy_slow",
-    Severity.WARNING,
-    "the proxy holds writes until it has renewed its read lease",
-    "A response from etcd is late.",
-    "If this recurs, check the load of the proxy's host and of etcd.",
-)
 
 
 def _describe_proxy_warnings(response: ProxyResponse) -> Iterator[Finding]:
@@ -492,8 +485,6 @@ def _describe_proxy_warnings(response: ProxyResponse) -> Iterator[Finding]:
         return
     if is_reconnecting(response.status):
         yield _PROXY_RECONNECTING
-    elif is_renewing_lease(response.status):
-        yield _PROXY_RENEWING_LEASE
     for message in response.status.get("durability_opt_outs", ()):
         yield Finding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
 

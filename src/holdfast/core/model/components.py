@@ -32,7 +32,7 @@ class Component:
     """The reason why it counts as missing."""
     failures: tuple[RehearsalFailure, ...] = ()
     may_be_slow: bool = False
-    """True if the ``problem`` is a late response of a process that may be working. It counts as missing even so."""
+    """True if the ``problem`` is a delay of a process that may be working. It counts as missing even so."""
 
     def fails(self, kind: RehearsalKind, target: str) -> bool:
         return any(failure.kind == kind and failure.target == target for failure in self.failures)

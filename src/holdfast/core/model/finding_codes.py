@@ -179,7 +179,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
-        "circuit_open reads_excluded admission_limited proxy_reconnecting proxy_slow",
+        "circuit_open reads_excluded admission_limited proxy_reconnecting",
         Area.NOW,
         "runbooks/findings.md",
         "The proxy lifts the restriction when its cause has ended. `holdfast check now` shows the current causes.",
@@ -192,7 +192,7 @@ GROUPS: Final = (
         "Declare more hosts, and run `holdfast apply FILE`.",
     ),
     CodeGroup(
-        "cluster_creating not_examined proxy_not_checked",
+        "cluster_creating component_slow not_examined proxy_not_checked",
         Area.NOW,
         "runbooks/findings.md",
         "Run `holdfast check setup`, which tests each connection.",

@@ -18,7 +18,7 @@ _EXPECTED: Final = frozenset(
     {
         *("no_primary", "writes_blocked", "cluster_degraded", "not_streaming", "zone_redundancy_lost"),
         *("agent_unreachable", "peer_unreachable", "proxy_unavailable", "component_missing", "rehearsal_failed"),
-        *("not_examined", "scheduled_checks"),
+        *("component_slow", "not_examined", "scheduled_checks"),
     }
 )
 """The findings that follow from a host or a server that has not started yet."""

@@ -47,7 +47,7 @@ class HealthReport(JsonRecord):
             return self.scheduled_age_s is None  # otherwise, the earlier results are shown with their age
         if finding.code == "proxy_not_checked":
             return finding.severity is Severity.UNKNOWN
-        return finding.code == "not_examined"
+        return finding.code in ("component_slow", "not_examined")
 
     @property
     def is_creating(self) -> bool:
