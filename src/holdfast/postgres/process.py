@@ -345,6 +345,35 @@ def read_child_titles(pid: int, known: Collection[int] = ()) -> dict[int, str]:
     return {child: "" if (title := _read_command_line(child)) == parent_title else title for child in children}
 
 
+def find_unidentified_children(postmaster_pid: int, untitled: Collection[int]) -> set[int]:
+    """Return those of the ``untitled`` children that are not known to serve a client.
+
+    A backend has no title until its client has sent the startup packet, which can take `authentication_timeout`. It is
+    the only child that has a socket of its own at that stage. A child whose descriptors are unreadable is returned.
+    """
+    try:
+        inherited = _list_sockets(postmaster_pid)
+    except OSError:
+        return set(untitled)
+    parent_title = _read_command_line(postmaster_pid)
+    unidentified = set(untitled)
+    for child in untitled:
+        with contextlib.suppress(OSError):
+            # The title is read last, because a walreceiver opens its socket after it has set one.
+            if _list_sockets(child) - inherited and _read_command_line(child) == parent_title:
+                unidentified.remove(child)
+    return unidentified
+
+
+def _list_sockets(pid: int) -> set[str]:
+    """Return the names of a process's sockets, which contain their inode numbers. Raises `OSError`."""
+    targets = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # it has been closed
+            targets.add(str(descriptor.readlink()))
+    return {target for target in targets if target.startswith("socket:")}
+
+
 def _find_children(pid: int) -> list[int]:
     """Search `/proc`. This delays an election, so other users' processes are skipped without opening a file."""
     children = []

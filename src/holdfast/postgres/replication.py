@@ -25,7 +25,7 @@ from holdfast.postgres.config import BARRIER, RuntimeConfig, add_known_addresses
 from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_upstream, poll_server
-from holdfast.postgres.process import list_recovery_processes, read_child_titles
+from holdfast.postgres.process import find_unidentified_children, list_recovery_processes, read_child_titles
 from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
@@ -148,6 +148,8 @@ async def _wait_until_no_walreceiver(instance: Instance) -> None:
         await _resolve_recovery_conflict(instance, poll)
         now_untitled = {pid for pid, title in titles.items() if not title}
         untitled = now_untitled if untitled is None else untitled & now_untitled
+        if untitled:
+            untitled = await asyncio.to_thread(find_unidentified_children, postmaster.pid, untitled)
         receivers = set(poll.walreceiver_pids) | {pid for pid, title in titles.items() if _WALRECEIVER.match(title)}
         if not receivers and not untitled:
             return
@@ -157,7 +159,11 @@ async def _wait_until_no_walreceiver(instance: Instance) -> None:
                 _terminate(pid)
                 terminated.add(pid)
         if not await wait.pause():
-            raise PostgresError(f"could not detach the standby: walreceiver {sorted(receivers)} ignored SIGTERM")
+            if receivers:
+                raise PostgresError(f"could not detach the standby: walreceiver {sorted(receivers)} ignored SIGTERM")
+            raise PostgresError(
+                f"could not detach the standby: processes {sorted(untitled)} have no title, and could be walreceivers"
+            )
 
 
 async def _wait_for_wal_end(instance: Instance) -> WalPosition:
