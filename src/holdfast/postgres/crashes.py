@@ -33,7 +33,7 @@ from holdfast.system import pacing, schedule
 from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.file_status import path_exists
-from holdfast.system.procfs import read_counters, read_kernel_file
+from holdfast.system.procfs import read_counters, read_kernel_file, read_process_state
 from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
@@ -156,7 +156,11 @@ def _sample_memory(
         if is_due and earned_s > 0:
             started_s = time.thread_time()
             titles = read_child_titles(postmaster_pid, known=titles)
-            history.record(sizes_bytes := read_private_bytes(titles), 1000 * now_s)
+            sizes_bytes = read_private_bytes(titles)
+            # A busy event loop notices the exit late. The backends would seem to have ended before the crash.
+            if not _is_process_alive(postmaster_pid):
+                break
+            history.record(sizes_bytes, 1000 * now_s)
             on_scan(sizes_bytes)
             budget = read_memory_budget(postmaster_pid)  # too expensive for every iteration
             if 100 * budget.available_bytes < LOW_MEMORY_PERCENT * budget.total_bytes:
@@ -169,8 +173,15 @@ def _sample_memory(
                 shortage_s = now_s
         sleep(now_s - changed_s < IDLE_POLL_S)
     now_s = time.monotonic()
+    while is_running():  # the caller needs the exit status
+        sleep(True)
     is_memory_low = now_s - shortage_s < MAX_SCAN_INTERVAL_S or _count_oom_kills() != oom_kills
     return history.find_responsible(1000 * now_s, out_of_memory=is_memory_low)
+
+
+def _is_process_alive(pid: int) -> bool:
+    state = read_process_state(pid)
+    return state is not None and state[0] != "Z"
 
 
 def read_private_bytes(titles: Mapping[int, str]) -> dict[int, int]:

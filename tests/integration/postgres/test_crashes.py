@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import time
 from unittest import mock
 
 import psutil
@@ -16,6 +17,7 @@ from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.health.tuning.workload.queries import list_client_sessions
+from holdfast.postgres.crash_attribution import EXIT_WINDOW_MS
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
@@ -44,9 +46,12 @@ async def test_crash_is_attributed_only_to_a_process_that_executed_a_statement(l
     assert (None if crash is None else (crash.pid, crash.fingerprint)) == expected.get(victim)
 
 
-@pytest.mark.parametrize(("allocates", "is_game_day"), [(True, False), (False, False), (True, True)])
+@pytest.mark.parametrize(
+    ("allocates", "is_game_day", "is_agent_busy"),
+    [(True, False, False), (False, False, False), (True, True, False), (True, False, True)],
+)
 async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
-    lab: Lab, allocates: bool, is_game_day: bool
+    lab: Lab, allocates: bool, is_game_day: bool, is_agent_busy: bool
 ) -> None:
     server = await lab.primary("a")
     evidence = asyncio.create_task(server.crashes.wait_for_evidence())
@@ -59,6 +64,9 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
             await asyncio.sleep(0.01)
     if is_game_day:
         server.crashes.inject_crash()
+    elif is_agent_busy:
+        server.instance.require_postmaster().kill()
+        time.sleep(3 * EXIT_WINDOW_MS / 1000)  # noqa: ASYNC251 - the blocked event loop is the fault
     else:
         await server.kill()
     crash = await evidence
