@@ -247,7 +247,10 @@ class Proxy:
         )
         admissions = {endpoint_kind: Admission(self._record_event, self.group) for endpoint_kind in EndpointKind}
         self.quarantine = Quarantine(
-            admissions[EndpointKind.WRITE], self._quarantine_records.update, self._record_quarantine_event
+            admissions[EndpointKind.WRITE],
+            self._quarantine_records.update,
+            self._record_quarantine_event,
+            lambda: self.routing.get_primary() is not None,
         )
         self.endpoints = {
             kind: Endpoint(

@@ -110,12 +110,14 @@ class Quarantine(OptionalFeature):
         admission: Admission | None = None,
         publish_change: PublishChange = lambda key, change: None,
         record_event: RecordQuarantineEvent = lambda kind, epoch, rule, detail: None,
+        has_primary: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the quarantine. ``admission`` is the read-write port's; ``publish_change`` informs other proxies."""
         super().__init__()
         self._admission = admission or Admission()
         self._publish_change = publish_change
         self._record_event = record_event
+        self._has_primary = has_primary
         self._policy: Policy = DEFAULT_POLICY
         self._queries: dict[str, QuarantinedQuery] = {}
         self._entries: dict[str, _QuarantineEntry] = {}
@@ -377,6 +379,8 @@ class Quarantine(OptionalFeature):
                 node: unmatched for node, unmatched in self._unmatched_reports.items() if unmatched[1] >= oldest_ms
             }
             for entry in self._entries.values():
+                if entry.query.memory_bytes and not self._has_primary():  # a slow failover must not use up the delay
+                    entry.probation.suspend(_now_ms())
                 entry.probation.resume_if_due(_now_ms())
                 self._admit_waiters(entry)
             for query in list(self._queries.values()):
