@@ -2,7 +2,7 @@
 
 systemd starts the next main process only after the previous one has exited. The main process is therefore a parent
 that only forwards signals, and that exits early in a restart. The unit needs ``KillMode=process``, ``NotifyAccess=all``
-and ``RestartKillSignal=SIGURG`` (systemd.kill(5)), and declares this by setting `ENABLING_VARIABLE`.
+and ``RestartKillSignal=SIGUSR2`` (systemd.kill(5)), and declares this by setting `ENABLING_VARIABLE`.
 The processes reach each other through its ``RuntimeDirectory``, which must be private and preserved.
 """
 
@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 ENABLING_VARIABLE: Final = "RESTART_OVERLAP"
-RESTART_SIGNAL: Final = signal.SIGURG
-"""Ignored by default, so that it does not kill an earlier version, or a process that is still starting."""
+RESTART_SIGNAL: Final = signal.SIGUSR2
+"""systemd skips ``ExecStop`` for a service that is still starting, so this must also end a process without a handler."""
 
+_PID_FILE: Final = "main.pid"
+"""Tells the unit's ``ExecStop`` that the main process handles `RESTART_SIGNAL`, which would kill an earlier version."""
 _DETACHED_SIGNAL: Final = signal.SIGUSR1
 _PARENT_SIGNALS: Final = {
     signal.SIGTERM,
@@ -43,6 +45,10 @@ def continue_in_child() -> None:
         return
     _parent_pid = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _PARENT_SIGNALS)
+    directory = _get_runtime_directory()
+    if directory:
+        with suppress(OSError):  # without it, a restart waits for this process to exit
+            Path(directory, _PID_FILE).write_text(f"{_parent_pid}\n")
     if pid := os.fork():
         _forward_signals(pid)
     set_parent_death_signal(signal.SIGKILL)
@@ -50,8 +56,9 @@ def continue_in_child() -> None:
         os._exit(1)
     if os.environ.get("LISTEN_PID") == str(_parent_pid):
         os.environ["LISTEN_PID"] = str(os.getpid())
+    signal.signal(RESTART_SIGNAL, signal.SIG_IGN)  # until it has a handler, the preceding SIGTERM suffices
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    if directory := _get_runtime_directory():
+    if directory:
         predecessor_sockets.update(Path(directory).glob("replaced-*"))
 
 
@@ -97,6 +104,8 @@ def _forward_signals(pid: int) -> NoReturn:
         received = signal.sigwaitinfo(_PARENT_SIGNALS)
         if received.si_signo == _DETACHED_SIGNAL and received.si_pid == pid:
             os._exit(0)
+        if received.si_signo == RESTART_SIGNAL:
+            os.kill(pid, signal.SIGTERM)  # ExecStop may have been skipped
         if received.si_signo != signal.SIGCHLD:
             os.kill(pid, received.si_signo)
         elif (result := os.waitpid(pid, os.WNOHANG))[0]:

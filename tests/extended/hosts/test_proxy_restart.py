@@ -3,20 +3,41 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 
 import psycopg
 import pytest
 
 from holdfast.postgres.session import ClosableConnection
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster
-from holdfast_lab.drill.hosts.host import ServiceManager
-from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.host import Host, ServiceManager
+from holdfast_lab.drill.hosts.probes import fetch, wait_until
 
 CONFIG = "/etc/holdfast/proxy.toml"
 DELAY_START = """cd /run/systemd/system; mkdir -p holdfast-proxy.service.d
 echo '[Service]
 ExecStartPre=sh -c "while [ -e /run/slow-start ]; do sleep 0.1; done"' > holdfast-proxy.service.d/a.conf
 systemctl daemon-reload"""
+WAIT = "touch /run/holdfast-proxy/{0}; while [ -e /run/{0} ]; do sleep 0.1; done"
+HELD_STARTS = {
+    "loading": f"ExecStart=\nExecStart=sh -c '{WAIT.format('loading')}; exec holdfast run proxy --config {CONFIG}'",
+    "listening": f"ExecStartPost=sh -c '{WAIT.format('listening')}'",
+}
+"""Settings that hold the start in a phase until /run/PHASE is removed."""
+
+
+@contextlib.asynccontextmanager
+async def override_unit(host: Host, settings: str) -> AsyncIterator[None]:
+    path = host.path("/etc/systemd/system/holdfast-proxy.service.d/override.conf")
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"[Service]\n{settings}\n")
+    await asyncio.to_thread(host.run, "systemctl daemon-reload")
+    try:
+        yield
+    finally:
+        path.unlink()
+        await asyncio.to_thread(host.run, "systemctl daemon-reload")
 
 
 async def check_cancel(cluster: HostCluster, job: ClosableConnection) -> None:
@@ -81,3 +102,33 @@ async def test_new_clients_are_served_while_the_old_process_finishes(cluster: Ho
     await asyncio.to_thread(host.run, "systemctl stop holdfast-proxy")
     assert not proxy.is_alive()
     assert host.run("systemctl show --value --property=Result holdfast-proxy").strip() == "success"
+
+
+@pytest.mark.parametrize("phase", list(HELD_STARTS))
+async def test_restart_during_the_start_ends(cluster: HostCluster, phase: str) -> None:
+    if cluster.bed.manager is not ServiceManager.SYSTEMD:
+        pytest.skip("not applicable: only systemd marks a restart")
+    host = cluster.hosts["n2"]
+    await asyncio.to_thread(host.run, f"systemctl stop holdfast-proxy; touch /run/{phase}")
+    async with override_unit(host, HELD_STARTS[phase]):
+        await asyncio.to_thread(host.run, "systemctl start --no-block holdfast-proxy")
+        await asyncio.to_thread(host.run, f"until [ -e /run/holdfast-proxy/{phase} ]; do sleep 0.1; done")
+        await asyncio.to_thread(host.run, f"systemctl restart --no-block holdfast-proxy; rm /run/{phase}")
+        await asyncio.to_thread(host.run, "timeout 60 systemctl start holdfast-proxy")
+    assert await fetch(cluster.app_dsn(["n2"], WRITE_PORT), "SELECT 1") == [(1,)]
+
+
+async def test_version_without_overlap_finishes_its_transactions(cluster: HostCluster) -> None:
+    if cluster.bed.manager is not ServiceManager.SYSTEMD:
+        pytest.skip("not applicable: only systemd marks a restart")
+    host = cluster.hosts["n2"]
+    async with override_unit(host, "Environment=RESTART_OVERLAP=no"):
+        await asyncio.to_thread(host.run, "systemctl restart holdfast-proxy")
+    dsn = cluster.app_dsn(["n2"], WRITE_PORT)
+    async with await ClosableConnection.connect(dsn, autocommit=True, connect_timeout=60) as job:
+        await job.execute("BEGIN; SELECT pg_current_xact_id()")
+        await asyncio.to_thread(host.run, "systemctl restart --no-block holdfast-proxy")
+        await job.execute("SELECT pg_sleep(3)")
+        await job.execute("COMMIT")
+    await asyncio.to_thread(host.run, "timeout 60 systemctl start holdfast-proxy")
+    assert await fetch(dsn, "SELECT 1") == [(1,)]
