@@ -45,6 +45,7 @@ async def run_proxy(
     tasks = [asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))]
     replacement = Replacement(proxy.ports.api_sockets, proxy.ports.close_status_port, read_settings, proxy.answer_peer)
     await ask_predecessors(TAKEOVER_REQUEST)
+    replacement.accept_restarts()
     systemd.notify_ready()
     try:
         await proxy.run_until(stopping)

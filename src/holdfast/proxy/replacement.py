@@ -6,6 +6,7 @@ The old process keeps its own read lease and its watch of the DCS, so holds and 
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
@@ -42,8 +43,21 @@ class Replacement:
         self._close_status_port = close_status_port
         self._read_settings = read_settings
         self._restarting = asyncio.Event()
+
+    def accept_restarts(self) -> None:
+        """Handle the signal for a restart, including an earlier one. Call this when the start is complete.
+
+        Until then, the process could not pass its sockets on to the next one.
+        """
+        loop = asyncio.get_running_loop()
         if overlap.can_detach():
-            asyncio.get_running_loop().add_signal_handler(overlap.RESTART_SIGNAL, self._restarting.set)
+            loop.add_signal_handler(overlap.RESTART_SIGNAL, self._begin_restart)
+        if overlap.has_early_restart():
+            loop.call_soon(self._begin_restart)
+
+    def _begin_restart(self) -> None:
+        self._restarting.set()
+        signal.raise_signal(signal.SIGTERM)  # systemd may have skipped ExecStop
 
     async def run(self, settings: ProxySettings, begin_drain: Callable[[], None]) -> None:
         """Call ``begin_drain``; in a restart, only once the next process listens. The client ports must be stored.

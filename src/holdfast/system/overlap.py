@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -34,6 +35,7 @@ _PR_SET_PDEATHSIG: Final = 1
 """See prctl(2)."""
 
 _parent_pid = 0
+_early_restart = threading.Event()
 predecessor_sockets: set[Path] = set()
 """The Unix sockets of the processes that had detached before this one started."""
 
@@ -56,10 +58,15 @@ def continue_in_child() -> None:
         os._exit(1)
     if os.environ.get("LISTEN_PID") == str(_parent_pid):
         os.environ["LISTEN_PID"] = str(os.getpid())
-    signal.signal(RESTART_SIGNAL, signal.SIG_IGN)  # until it has a handler, the preceding SIGTERM suffices
+    signal.signal(RESTART_SIGNAL, lambda *_: _early_restart.set())
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     if directory:
         predecessor_sockets.update(Path(directory).glob("replaced-*"))
+
+
+def has_early_restart() -> bool:
+    """Return whether `RESTART_SIGNAL` arrived before the caller installed its own handler."""
+    return _early_restart.is_set()
 
 
 def _get_runtime_directory() -> str:
@@ -104,8 +111,6 @@ def _forward_signals(pid: int) -> NoReturn:
         received = signal.sigwaitinfo(_PARENT_SIGNALS)
         if received.si_signo == _DETACHED_SIGNAL and received.si_pid == pid:
             os._exit(0)
-        if received.si_signo == RESTART_SIGNAL:
-            os.kill(pid, signal.SIGTERM)  # ExecStop may have been skipped
         if received.si_signo != signal.SIGCHLD:
             os.kill(pid, received.si_signo)
         elif (result := os.waitpid(pid, os.WNOHANG))[0]:

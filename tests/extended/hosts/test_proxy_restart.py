@@ -19,6 +19,12 @@ DELAY_START = """cd /run/systemd/system; mkdir -p holdfast-proxy.service.d
 echo '[Service]
 ExecStartPre=sh -c "while [ -e /run/slow-start ]; do sleep 0.1; done"' > holdfast-proxy.service.d/a.conf
 systemctl daemon-reload"""
+RESTART_TWICE = """old=$(cat /run/holdfast-proxy/main.pid)
+systemctl restart --no-block holdfast-proxy
+while [ "$(cat /run/holdfast-proxy/main.pid)" = "$old" ]; do sleep 0.01; done
+until [ "$(systemctl show --value --property=NFileDescriptorStore holdfast-proxy)" = 0 ]; do sleep 0.01; done
+timeout 60 systemctl restart holdfast-proxy"""
+"""The second restart comes when the new process has just taken the sockets."""
 WAIT = "touch /run/holdfast-proxy/{0}; while [ -e /run/{0} ]; do sleep 0.1; done"
 HELD_STARTS = {
     "loading": f"ExecStart=\nExecStart=sh -c '{WAIT.format('loading')}; exec holdfast run proxy --config {CONFIG}'",
@@ -115,6 +121,17 @@ async def test_restart_during_the_start_ends(cluster: HostCluster, phase: str) -
         await asyncio.to_thread(host.run, f"until [ -e /run/holdfast-proxy/{phase} ]; do sleep 0.1; done")
         await asyncio.to_thread(host.run, f"systemctl restart --no-block holdfast-proxy; rm /run/{phase}")
         await asyncio.to_thread(host.run, "timeout 60 systemctl start holdfast-proxy")
+    assert await fetch(cluster.app_dsn(["n2"], WRITE_PORT), "SELECT 1") == [(1,)]
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_second_restart_during_the_start_keeps_the_ports_open(cluster: HostCluster, workers: int) -> None:
+    if cluster.bed.manager is not ServiceManager.SYSTEMD:
+        pytest.skip("not applicable: only systemd marks a restart")
+    host = cluster.hosts["n2"]
+    host.run(rf"sed -i -e '/^workers/d' -e '/^\[proxy\]/a workers = {workers}' {CONFIG}")
+    await asyncio.to_thread(host.run, RESTART_TWICE)
+    assert host.run("systemctl show --value --property=NRestarts holdfast-proxy").strip() == "0"
     assert await fetch(cluster.app_dsn(["n2"], WRITE_PORT), "SELECT 1") == [(1,)]
 
 

@@ -98,6 +98,7 @@ class _WorkerSupervisor:
                     await server.start(api_sockets, status_tls)
                     terminating = asyncio.create_task(self._stop_on_sigterm(replacement))
                     await ask_predecessors(TAKEOVER_REQUEST)
+                    replacement.accept_restarts()
                     systemd.notify_ready()
         finally:
             await cancel_and_wait(terminating)
