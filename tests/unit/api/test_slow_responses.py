@@ -104,7 +104,11 @@ async def test_view_stops_extending_a_timeout_at_its_limit(
 
 @pytest.mark.parametrize(
     ("has_lease", "codes"),
-    [(True, ["component_slow"] * 2), (None, ["component_slow"] * 2), (False, ["agent_unreachable", "proxy_unavailable"])],
+    [
+        (True, ["component_slow"] * 2),
+        (None, ["component_slow"] * 2),
+        (False, ["agent_unreachable", "proxy_unavailable"]),
+    ],
     ids=["lease", "etcd-down", "lease-expired"],
 )
 async def test_late_response_is_an_alarm_only_after_the_lease_has_expired(

@@ -380,7 +380,7 @@ class Quarantine(OptionalFeature):
             }
             for entry in self._entries.values():
                 if entry.query.memory_bytes and not self._has_primary():  # a slow failover must not use up the delay
-                    entry.probation.suspend(_now_ms())
+                    entry.probation.extend_suspension(_now_ms())
                 entry.probation.resume_if_due(_now_ms())
                 self._admit_waiters(entry)
             for query in list(self._queries.values()):

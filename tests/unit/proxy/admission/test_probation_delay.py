@@ -39,5 +39,8 @@ async def test_delay_does_not_end_while_there_is_no_primary(monkeypatch: pytest.
         assert not trial.has_capacity
         await advance(1)
         assert trial.has_capacity
+        has_primary.return_value = False  # a later switchover
+        await advance(1)
+        assert trial.has_capacity
     finally:
         await cancel_and_wait(task)
