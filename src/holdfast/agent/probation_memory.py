@@ -13,14 +13,20 @@ from holdfast.api.service import AgentContext
 from holdfast.core.model.errors import DcsUnavailableError, PostgresError, StoredStateError
 from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.core.quarantine_rules import exceeds_memory_limit, is_execution_of, is_expired, refuse_for_memory
-from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
+from holdfast.health.tuning.workload.queries import stop_statement
 from holdfast.postgres.crash_attribution import MIB
 from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.instance import Instance
 
 log = structlog.get_logger(__name__)
 
-_TEXT_SIZE_QUERY = "SELECT pg_size_bytes(current_setting('track_activity_query_size'))"
+_SESSION = "load"
+"""The backend may be less than a second from a crash. This session is open, and runs no slow statements."""
+_STATEMENTS_QUERY = """
+SELECT pid, backend_start::text, query_start::text, query, pg_size_bytes(current_setting('track_activity_query_size'))
+  FROM pg_stat_get_activity(NULL)
+ WHERE pid = ANY (%s) AND backend_type = 'client backend' AND state = 'active'
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +60,15 @@ class ProbationMemoryLimiter:
         }
         if not limited or not agent.policy.quarantines_queries:
             return
-        ((max_text_bytes,),) = await self.instance.get_session("activity").fetch(_TEXT_SIZE_QUERY)
-        for session in await list_client_sessions(self.instance):
-            size_bytes = sizes_bytes.get(pid := session.id[0], 0)
+        rows = await self.instance.get_session(_SESSION).fetch(_STATEMENTS_QUERY, (list(sizes_bytes),))
+        for pid, backend_start, query_start, text, max_text_bytes in rows:
+            statement = (pid, backend_start, query_start)
+            size_bytes = sizes_bytes[pid]
             for key, query in limited.items():
                 if (
-                    session.is_active
-                    and exceeds_memory_limit(query, size_bytes)
-                    and is_execution_of(query, session.query.encode(), max_text_bytes)
-                    and await stop_statement(self.instance, session.id, terminate=True)
+                    exceeds_memory_limit(query, size_bytes)
+                    and is_execution_of(query, text.encode(), max_text_bytes)
+                    and await stop_statement(self.instance, statement, terminate=True, purpose=_SESSION)
                 ):
                     evidence = f"backend {pid} was terminated at {size_bytes // MIB} MiB of private memory"
                     refusals.create_task(self._refuse(key, evidence))

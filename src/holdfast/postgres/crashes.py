@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -181,7 +182,9 @@ def _sample_memory(
 
 def _is_process_alive(pid: int) -> bool:
     state = read_process_state(pid)
-    return state is not None and state[0] != "Z"
+    if state is None:  # also when this process is out of memory or file descriptors
+        return path_exists(Path(f"/proc/{pid}"))
+    return state[0] != "Z"
 
 
 def read_private_bytes(titles: Mapping[int, str]) -> dict[int, int]:

@@ -84,6 +84,7 @@ class ServerRepairs:
             instance.get_session("confirm", synchronous_commit="on", settings=schema.NO_LOCK_WAIT),
             instance.get_session("objects", settings=schema.NO_LOCK_WAIT),
             instance.get_session(quorum_lsn.SESSION),
+            instance.get_session("load"),  # for the memory limit of a query that has crashed the previous primary
         )
         for session in sessions:
             await session.fetch("SELECT")

@@ -75,7 +75,12 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
     assert (crash and (crash.pid, crash.rule)) == expected
 
 
-async def test_memory_limit_terminates_retry_while_the_dcs_does_not_respond(lab: Lab) -> None:
+@pytest.mark.parametrize("is_state_readable", [True, False])
+async def test_memory_limit_waits_for_neither_the_dcs_nor_the_monitoring(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, is_state_readable: bool
+) -> None:
+    if not is_state_readable:
+        monkeypatch.setattr("holdfast.postgres.crashes.read_process_state", lambda pid: None)
     server = await lab.primary("a")
     sql = b"SELECT length(repeat('x', 100000000 + 0 * pg_backend_pid())), pg_sleep(600)"
     query = QuarantinedQuery(
@@ -84,7 +89,8 @@ async def test_memory_limit_terminates_retry_while_the_dcs_does_not_respond(lab:
     agent = mock.Mock(policy=DEFAULT_POLICY)
     agent.dcs.get = lambda key: asyncio.Event().wait()
     limiter = ProbationMemoryLimiter(agent, server.instance, server.crashes, {"key": query})
-    tasks = asyncio.create_task(server.crashes.wait_for_evidence()), asyncio.create_task(limiter.run())
+    monitoring = server.instance.get_session("activity").fetch(SLEEP, deadline_ms=None)
+    tasks = [asyncio.create_task(work) for work in (monitoring, server.crashes.wait_for_evidence(), limiter.run())]
     try:
         for _ in range(2):
             async with asyncio.timeout(DEADLINE_S):

@@ -38,11 +38,14 @@ async def list_client_sessions(instance: Instance) -> tuple[ActiveSession, ...]:
     return tuple(sessions)
 
 
-async def stop_statement(instance: Instance, statement: StatementId, *, terminate: bool) -> bool:
-    """Cancel a statement or terminate its session. Raises `PostgresError`.
+async def stop_statement(
+    instance: Instance, statement: StatementId, *, terminate: bool, purpose: str = "activity"
+) -> bool:
+    """Cancel a statement or terminate its session, through the agent's session for ``purpose``.
 
-    Returns False if the statement has finished or, for a cancel, if its transaction has since written.
+    Returns False if the statement has finished or, for a cancel, if its transaction has since written. Raises
+    `PostgresError`.
     """
     query = _TERMINATE_QUERY if terminate else _CANCEL_QUERY
-    rows = await instance.get_session("activity").fetch(query, statement, as_superuser=True)
+    rows = await instance.get_session(purpose).fetch(query, statement, as_superuser=True)
     return rows == [(True,)]
