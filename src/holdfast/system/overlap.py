@@ -18,7 +18,7 @@ from typing import Final, NoReturn
 
 ENABLING_VARIABLE: Final = "RESTART_OVERLAP"
 RESTART_SIGNAL: Final = signal.SIGUSR2
-"""systemd skips ``ExecStop`` for a service that is still starting, so this must also end a process without a handler."""
+"""systemd skips ``ExecStop`` for a service that is still starting, so this must end a process without a handler."""
 
 _PID_FILE: Final = "main.pid"
 """Tells the unit's ``ExecStop`` that the main process handles `RESTART_SIGNAL`, which would kill an earlier version."""
