@@ -140,7 +140,7 @@ async def test_version_without_overlap_finishes_its_transactions(cluster: HostCl
         pytest.skip("not applicable: only systemd marks a restart")
     host = cluster.hosts["n2"]
     async with override_unit(host, "Environment=RESTART_OVERLAP=no"):
-        await asyncio.to_thread(host.run, "systemctl restart holdfast-proxy")
+        await asyncio.to_thread(host.run, "systemctl stop holdfast-proxy; systemctl start holdfast-proxy")
     dsn = cluster.app_dsn(["n2"], WRITE_PORT)
     async with await ClosableConnection.connect(dsn, autocommit=True, connect_timeout=60) as job:
         await job.execute("BEGIN; SELECT pg_current_xact_id()")
