@@ -144,7 +144,7 @@ class Django(PythonSuite):
             pip_args = ["--no-deps", "--no-binary", ":all:", f"Django=={self.version}"]
             pip = [str(self.python(paths)), "-m", "pip"]
             run([*pip, "download", "--quiet", *pip_args, "-d", str(paths.cache)], paths.cache)
-            shutil.unpack_archive(paths.cache / f"django-{self.version}.tar.gz", paths.cache, filter="data")
+            run(["tar", "-x", "--no-same-owner", "-f", f"django-{self.version}.tar.gz"], paths.cache)
         return directory
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import os
 import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,8 +88,10 @@ def export_previous(directory: Path, *paths: str) -> None:
     """Write the previous release's files to ``directory``: all, or those of ``paths`` that it has."""
     ref = find_previous_ref()
     present = _git("ls-tree", "--name-only", ref, *paths).decode().split()
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", ref, *present))) as archive:
-        archive.extractall(directory, filter="data")
+    archive = _git("-c", "tar.umask=022", "archive", ref, *present)
+    directory.mkdir(parents=True, exist_ok=True)
+    # tarfile has no extraction filters in Debian 12's Python.
+    subprocess.run(["tar", "-x", "--no-same-owner", "-C", directory], input=archive, check=True)
 
 
 def extract_previous(directory: Path) -> Release:
