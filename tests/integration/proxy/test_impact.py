@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from contextlib import suppress
 
 import psycopg
@@ -14,6 +15,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.event import Event
 from holdfast.core.model.traffic_series import TrafficSeries
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.protocol.inspection import Inspection
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import Server
 
@@ -173,6 +175,27 @@ async def test_only_acknowledged_writes_count_as_commits(
                     await connection.execute(statement.encode())
             assert (tracker.last_commit_s > previous_s) is is_commit, statements
         await connection.execute(f"drop table {table}".encode())
+
+
+async def test_commit_counts_as_acknowledged_only_after_the_state_check(
+    cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    tracker = (await cluster.start()).endpoints[EndpointKind.WRITE].commit_tracker
+    answered_s: list[float] = []
+    feed = Inspection.feed
+
+    def record_answer(inspection: Inspection, data: bytes) -> None:
+        answered_s.append(time.monotonic())
+        feed(inspection, data)
+
+    async with await cluster.connect() as connection:
+        await connection.execute("create table checked_commit (value text)")
+        monkeypatch.setattr(Inspection, "feed", record_answer)
+        tracker.first_commit_s = 0.0
+        await connection.execute("insert into checked_commit values (set_config('work_mem', '5MB', false))")
+        assert tracker.last_commit_s < answered_s[-1] < tracker.first_commit_s
+        await connection.execute("drop table checked_commit")
 
 
 async def test_pause_in_commits_is_recorded_after_failover(pair: Pair) -> None:

@@ -37,7 +37,7 @@ _INTEGER: Final = re.compile(rb"(?<=[ =(,])\d++(?![^ ,);])")
 class Confirmation:
     """The data that a session withholds from its client, before the trackers have seen it."""
 
-    __slots__ = ("_may_commit", "_session", "_state_check", "_withheld_s", "is_verifying", "withheld")
+    __slots__ = ("_committed_s", "_may_commit", "_session", "_state_check", "_withheld_s", "is_verifying", "withheld")
 
     def __init__(self, session: SessionView, state_check: StateCheck) -> None:
         self._session = session
@@ -50,6 +50,7 @@ class Confirmation:
         self.is_verifying = False
         self._may_commit = False  # kept until the batch ends, because finding out takes a pass over the whole queue
         self._withheld_s = 0.0  # monotonic time at which it arrived
+        self._committed_s = 0.0  # the same for a commit of which the client has yet to be told
 
     def try_withhold(
         self, server: ServerConnection, data: bytes, on_verified: VerificationCallback, *, is_verified: bool
@@ -114,8 +115,13 @@ class Confirmation:
         if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
             replies.forget_write()
             if not replies.has_failed:
-                now_s = time.monotonic()
-                tracker.record_delayed_commit(withheld_s or now_s, now_s)
+                self._committed_s = withheld_s or time.monotonic()
+
+    def record_acknowledgment(self) -> None:
+        """Count the commit that `record_commit` found, if any, because its response is being delivered."""
+        if self._committed_s:
+            self._session.endpoint.commit_tracker.record_delayed_commit(self._committed_s, time.monotonic())
+            self._committed_s = 0.0
 
 
 def describe_interrupted_commit(

@@ -1205,6 +1205,7 @@ class Session(FastPath):
     def _complete_state_check(self, inspection: Inspection) -> None:
         if self._state_check.deferred_response:
             self._admission_control.record_statement_end(self.replies)
+        self._confirmation.record_acknowledgment()
         self._end_state_check()
         if inspection.client_data:
             self._process_server_data(bytes(inspection.client_data))
@@ -1308,6 +1309,7 @@ class Session(FastPath):
         may_have_state = replies.became_idle and replies.abandon_reason is None and read is None
         is_deferred = may_have_state and self._begin_state_check(output)
         if not is_deferred:
+            self._confirmation.record_acknowledgment()
             self._deliver(output)
         if self.is_closed:
             return
