@@ -128,6 +128,11 @@ class HoldExecutor:
             orphans = [s for s in self._endpoint.orphans.list_servers() if request.database in (None, s.database)]
             if not (sessions or orphans) or wait.has_expired() or key not in self._holds.requests:
                 disconnected = [f"a disconnected client (backend {server.process_id})" for server in orphans]
+                if sessions or orphans:  # a command that has given up no longer reads the answer
+                    remaining = [f"{_describe_session(s)}, phase {s.phase.name}" for s in sessions] + disconnected
+                    log.warning(
+                        "hold.transactions_open", reason=request.reason, count=len(remaining), sessions=remaining[:5]
+                    )
                 return [*map(_describe_session, sessions), *disconnected]
             await wait.pause()
 

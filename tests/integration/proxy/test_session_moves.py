@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import psycopg
 import pytest
+from structlog.testing import capture_logs
 
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.hold import HoldRequest
@@ -230,6 +231,23 @@ async def test_held_session_has_time_to_ask(trio: ThreeNodeCluster, monkeypatch:
     assert not held.done()
     await trio.cluster.dcs.revoke_lease(lease)
     assert not sqlstates(await held)
+
+
+async def test_withdrawn_hold_logs_the_open_transactions(trio: ThreeNodeCluster) -> None:
+    client = await trio.connect()
+    await client.send("begin")
+    (session,) = trio.proxy._sessions.values()
+    lease = await trio.cluster.dcs.grant_lease(60)
+    request = HoldRequest(lease.id, "test", None, None, drain_timeout_ms=60_000, max_duration_ms=60_000)
+    await trio.cluster.dcs.put(f"{KEYS.holds}{lease.id}", request.to_json(), lease)
+    await until(lambda: session.is_held)
+    with capture_logs() as logs:
+        await trio.cluster.dcs.revoke_lease(lease)
+        await until(lambda: any(entry["event"] == "hold.transactions_open" for entry in logs))
+    (entry,) = (entry for entry in logs if entry["event"] == "hold.transactions_open")
+    (description,) = entry["sessions"]
+    assert session.server is not None
+    assert f"backend {session.server.process_id}" in description
 
 
 async def switch_over(pair: Pair) -> None:

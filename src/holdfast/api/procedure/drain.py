@@ -179,7 +179,7 @@ class Drain:
         if not (is_confirmed or self._accepts_loss):
             raise HoldError(
                 f"a proxy did not confirm within {wait.timeout_s:g} s that its transactions have ended. "
-                "Check the proxies with `holdfast status`, and try again"
+                "Check the proxies with `holdfast status`, look for hold.transactions_open in their logs, and try again"
             )
         at_risk = [b.describe("it began a transaction that could not be held") for b in running if b not in work]
         at_risk += map(describe_conflict, self._server.list_blocked_standbys())
