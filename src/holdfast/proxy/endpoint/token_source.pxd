@@ -6,6 +6,8 @@ from holdfast.proxy.routing.route_cache cimport OptionalFeature
 
 
 cdef bytes _LSN_LENGTH
+cdef double _MAX_LATENCY_RATIO
+cdef double _LATENCY_MARGIN_S
 
 
 cdef class TokenSource(OptionalFeature):
@@ -15,11 +17,13 @@ cdef class TokenSource(OptionalFeature):
     cdef long long _epoch
     cdef unsigned long long _lsn
     cdef double _sent_s
+    cdef double _latency_s
     cdef public double last_commit_s
     cdef public double first_commit_s
     cdef public double commit_interval_s
 
-    cpdef record_commit(self, double now_s)
+    @cython.locals(latency_s=double, committed_s=double)
+    cpdef record_commit(self, double sent_s, double now_s)
 
     @cython.locals(text=str)
     cpdef tuple issue_token(self, long long epoch, long long pid, double checked_s)

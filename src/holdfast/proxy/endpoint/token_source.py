@@ -10,6 +10,8 @@ IssuedToken = tuple[bytes, int, int]
 """A token's text, its epoch, and an LSN of that epoch that precedes it (0 if none is known)."""
 
 _LSN_LENGTH = (8).to_bytes(4, "big")
+_MAX_LATENCY_RATIO = 3.0
+_LATENCY_MARGIN_S = 0.005
 
 
 class TokenSource(OptionalFeature):
@@ -23,24 +25,31 @@ class TokenSource(OptionalFeature):
         self._issued_count = self._epoch = self._lsn = 0
         self._sent_s = 0.0
         self.last_commit_s = 0.0
-        """Monotonic time at which the last commit of a write was acknowledged to a client, or 0."""
+        """Monotonic time at which the server acknowledged the last commit of a write, or 0."""
         self.first_commit_s = 0.0
-        """The same for the first commit since this attribute was set to 0."""
+        """Monotonic time at which a client was first told of a commit since this attribute was set to 0."""
+        self._latency_s = 1.0  # exponential moving average
         self.commit_interval_s = 1.0
         """Exponential moving average of the time between commits, each counted as at most one second."""
 
-    def record_commit(self, now_s: float) -> None:
-        """Record that a commit is being acknowledged, whether or not it has a token."""
-        self.commit_interval_s += (min(now_s - self.last_commit_s, 1.0) - self.commit_interval_s) / 8
-        self.last_commit_s = now_s
+    def record_commit(self, sent_s: float, now_s: float) -> None:
+        """Record the acknowledgment of a commit that was sent at ``sent_s``. Both times are monotonic.
+
+        A response that a busy proxy reads late does not show that the server was still working. The commit
+        therefore counts at most a few times the usual latency after it was sent.
+        """
+        latency_s = min(now_s - sent_s, _MAX_LATENCY_RATIO * self._latency_s + _LATENCY_MARGIN_S)
+        self._latency_s += (latency_s - self._latency_s) / 8
+        committed_s = max(sent_s + latency_s, self.last_commit_s)
+        self.commit_interval_s += (min(committed_s - self.last_commit_s, 1.0) - self.commit_interval_s) / 8
+        self.last_commit_s = committed_s
         if not self.first_commit_s:
             self.first_commit_s = now_s
 
-    def record_delayed_commit(self, arrived_s: float, now_s: float) -> None:
-        """Record the acknowledgment of a commit whose response arrived at the monotonic time ``arrived_s``."""
+    def record_delayed_commit(self, sent_s: float, arrived_s: float, now_s: float) -> None:
+        """Record the acknowledgment of a commit whose response was withheld from the monotonic time ``arrived_s``."""
         self.first_commit_s = self.first_commit_s or now_s
-        # A response that was withheld during a failure does not show that the server was still working.
-        self.record_commit(max(arrived_s, self.last_commit_s))
+        self.record_commit(min(sent_s, arrived_s), arrived_s)
 
     def issue_token(self, epoch: int, pid: int, checked_s: float) -> IssuedToken:
         """Return a new token for backend ``pid``, in the format that `TokenQuery` describes.

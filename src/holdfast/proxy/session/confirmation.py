@@ -37,7 +37,10 @@ _INTEGER: Final = re.compile(rb"(?<=[ =(,])\d++(?![^ ,);])")
 class Confirmation:
     """The data that a session withholds from its client, before the trackers have seen it."""
 
-    __slots__ = ("_committed_s", "_may_commit", "_session", "_state_check", "_withheld_s", "is_verifying", "withheld")
+    __slots__ = (
+        *("_committed_s", "_may_commit", "_previous_commit_s", "_session", "_state_check", "_withheld_s"),
+        *("is_verifying", "withheld"),
+    )
 
     def __init__(self, session: SessionView, state_check: StateCheck) -> None:
         self._session = session
@@ -51,6 +54,7 @@ class Confirmation:
         self._may_commit = False  # kept until the batch ends, because finding out takes a pass over the whole queue
         self._withheld_s = 0.0  # monotonic time at which it arrived
         self._committed_s = 0.0  # the same for a commit of which the client has yet to be told
+        self._previous_commit_s = 0.0
 
     def try_withhold(
         self, server: ServerConnection, data: bytes, on_verified: VerificationCallback, *, is_verified: bool
@@ -119,9 +123,13 @@ class Confirmation:
 
     def record_acknowledgment(self) -> None:
         """Count the commit that `record_commit` found, if any, because its response is being delivered."""
-        if self._committed_s:
-            self._session.endpoint.commit_tracker.record_delayed_commit(self._committed_s, time.monotonic())
-            self._committed_s = 0.0
+        if not self._committed_s:
+            return
+        session = self._session
+        sent_s = max(session.sent_s, self._previous_commit_s)  # in a pipeline, it has waited for the previous one
+        session.endpoint.commit_tracker.record_delayed_commit(sent_s, self._committed_s, time.monotonic())
+        self._previous_commit_s = self._committed_s
+        self._committed_s = 0.0
 
 
 def describe_interrupted_commit(

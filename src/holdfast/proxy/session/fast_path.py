@@ -628,7 +628,7 @@ class FastPath(SessionBase):
             response_queue.writes = 0
             if self.replies.has_written:
                 self.replies.has_written = False
-                self._commit_tracker.record_commit(now_s)
+                self._commit_tracker.record_commit(self.sent_s, now_s)
         elif self._commit_tracker.is_enabled and batch.tag and response_queue.writes != _CERTAIN_WRITES:
             writes = classify_writes(batch.get_text(), batch.tag)
             response_queue.writes = max(response_queue.writes, writes)
