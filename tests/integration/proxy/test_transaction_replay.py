@@ -13,14 +13,16 @@ from typing import Any, cast
 import psycopg
 import pytest
 
+from holdfast.api.procedure.hold import _wait_for_answers, publish_hold
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse, InterruptedCommits
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
+from holdfast.core.model.hold import HoldRequest
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.integration.proxy.test_admission import set_policy
-from tests.support.proxy.cluster import SURVIVABLE, Pair, fetch, member, until
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Pair, fetch, member, until
 
 pytestmark = pytest.mark.live
 
@@ -290,6 +292,32 @@ async def test_replayed_transaction_of_a_lost_client_releases_its_locks(
         await until(lambda: list_keepalive_idle_s() == [default_idle_s])
         await alive.execute("commit")
     assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([1, 2],)]
+
+
+async def test_lost_transaction_of_an_idle_client_does_not_prevent_a_switchover(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ProxyTimeouts, "lost_client_timeout_ms", 6000)
+    await enable_replay(pair, "session")
+    async with AsyncExitStack() as stack:
+        lost = await pair.cluster.connect()
+        alive = await pair.cluster.connect()
+        for connection in (lost, alive):
+            stack.push_async_callback(connection.close)
+            await connection.execute("begin")
+            await connection.execute("table counter")
+        pair.n1.query("update counter set n = 1", "app")
+        await until(lambda: pair.n2.query("select to_regclass('counter') is not null", "app") == [(True,)])
+        await until(lambda: pair.n2.query("table counter", "app") == [(1,)])
+        drop_incoming_packets(lost)
+        await pair.fail_over()
+        await until(lambda: get_results(pair) == {"mismatched": 2})
+        request = HoldRequest(0, "a switchover", None, None, drain_timeout_ms=1000, max_duration_ms=60_000, epoch=2)
+        async with publish_hold(pair.cluster.dcs, KEYS, request, lease_ms=60_000) as hold:
+            assert await _wait_for_answers(hold) == ()
+        await until(lambda: len(pair.proxy.clients) == 1)
+        cursor = await alive.execute("commit")
+        assert cursor.statusmessage == "COMMIT"
 
 
 async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:

@@ -141,16 +141,17 @@ class LossRecovery:
     def _end_replay(self, replay: TransactionReplay) -> None:
         """End the recovery. After a failure, the session is in the state that it would have without a replay."""
         session = self._session
-        if session.phase is not Phase.CLOSED and self._try_defer_loss(replay):
-            return
+        if session.phase is not Phase.CLOSED:
+            # The failure may have taken the client too, whose transaction could hold locks on the new primary.
+            session.client.abort_if_lost()
+            if self._try_defer_loss(replay):
+                return
         self._count_replay(replay.failure or ReplayResult.REPLAYED)
         if session.phase is Phase.CLOSED:
             self._record_response(ClientResponse.ROLLED_BACK_OR_REPLAYED)
             session.end_recovery(None)
         elif replay.failure is None:
             self._record_response(ClientResponse.REPLAYED)
-            # The failure may have taken the client too, and its transaction now holds locks on the new primary.
-            session.client.abort_if_lost()
             session.end_recovery(Replayed(replay.unsent + replay.held_input))
         else:
             session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)

@@ -266,7 +266,9 @@ class Session(FastPath):
         if self._recovery is not None:
             return not self.is_closed
         if self.server is None or self.routed is not None:
-            return (bool(self.attempt.preamble) or self._may_pass_hold()) and not self.is_closed
+            # The substitute for a lost transaction can only end, and its client may stay idle for hours.
+            is_moving = bool(self.attempt.preamble) and self._unreported_loss is None
+            return (is_moving or self._may_pass_hold()) and not self.is_closed
         return not self.response_queue.is_idle or self.inspection is not None or self._may_pass_hold()
 
     def _may_pass_hold(self) -> bool:
