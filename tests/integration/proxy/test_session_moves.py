@@ -13,7 +13,10 @@ from structlog.testing import capture_logs
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.hold import HoldRequest
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session import sequence_values
+from holdfast.proxy.session.phase import Phase
+from holdfast.proxy.session.read_routing import ReadRouter
 from tests.support.proxy.cluster import KEYS, Pair, fetch, until
 from tests.support.proxy.differential import (
     SYNC,
@@ -231,6 +234,44 @@ async def test_held_session_has_time_to_ask(trio: ThreeNodeCluster, monkeypatch:
     assert not held.done()
     await trio.cluster.dcs.revoke_lease(lease)
     assert not sqlstates(await held)
+
+
+@with_session_pooling
+@pytest.mark.parametrize("statement", ["begin read only", "select 1"])
+async def test_wait_for_a_standby_ends_while_the_values_are_saved(
+    trio: ThreeNodeCluster, monkeypatch: pytest.MonkeyPatch, statement: str
+) -> None:
+    may_continue = asyncio.Event()
+    prepared: list[RoutedWork | None] = []
+    prepare = ReadRouter._prepare
+
+    async def prepare_slowly(router: ReadRouter, work: RoutedWork) -> RoutedWork | None:
+        prepared.append(await prepare(router, work))
+        await may_continue.wait()
+        return prepared[-1]
+
+    trio.run(SEQUENCES)
+    client = await trio.connect()
+    await client.send(INSERT, "set holdfast.route = 'auto'")
+    (session,) = trio.proxy._sessions.values()
+    assert session.server is not None
+    monkeypatch.setattr(ReadRouter, "_prepare", prepare_slowly)
+    response = asyncio.create_task(client.send(statement))
+    while not any(prepared):
+        await until(lambda: any(prepared) or response.done())
+        if response.done():  # no standby connection was ready
+            await client.send("rollback")
+            response = asyncio.create_task(client.send(statement))
+    session.server.pause_reading(True)
+    assert not session.prepare_move()
+    may_continue.set()
+    await until(lambda: session.phase is Phase.CHECKING)
+    assert session.routed is None
+    session.server.pause_reading(False)
+    assert not sqlstates(await response)
+    await client.send("rollback")
+    await trio.replace_connections()
+    assert values(await client.send("select lastval()")) == ["1"]
 
 
 async def test_withdrawn_hold_logs_the_open_transactions(trio: ThreeNodeCluster) -> None:

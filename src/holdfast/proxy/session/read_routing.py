@@ -121,6 +121,13 @@ class ReadRouter:
         """Record that the primary is about to receive a statement that may write."""
         self._may_write = True
 
+    def decline(self, work: RoutedWork) -> None:
+        """Give back the result of a wait for a standby, so that the work runs on the primary."""
+        work.give_back()
+        self._replicas.counters.retried_on_primary += 1
+        if work.text:
+            self._record_primary_read(work.text)
+
     def on_response(self) -> None:
         """Mark the end of the session's writes if all responses are complete."""
         if self._may_write and self._is_between_transactions():

@@ -968,6 +968,8 @@ class Session(FastPath):
 
     def _resume_after_wait(self, result: WaitResult) -> None:
         self._end_wait()
+        if self.inspection is not None:
+            result = self._decline_move(result)
         match result:
             case Restart():
                 self._carry_out(result)
@@ -979,6 +981,18 @@ class Session(FastPath):
             case ServerConnection() if result is not self.server:
                 self._continue_on(result)
         self._resume()
+
+    def _decline_move(self, result: WaitResult) -> Reject | None:
+        """Stay on the server, on which a check is running. The statement passes through the stages again after it."""
+        match result:
+            case Reject():
+                return result
+            case RoutedWork():
+                assert self.read_router is not None
+                self.read_router.decline(result)
+            case ServerConnection() if result is not self.server:
+                result.close()
+        return None
 
     def _on_wait_done(self, task: asyncio.Task[None]) -> None:
         self._stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
