@@ -17,6 +17,8 @@ _UNKNOWN = "08007"
 _COMMITTED = "VC001"
 _CANCELED = "57014"
 _NOT_COMMITTED = ("40001", "40P01", "53100", "53300", "53400", _CANCELED, "57P01", "57P03", "25P03")
+_PROMOTED_STANDBY = "25006"
+"""It ends a session that begins another transaction on a promoted standby (docs/client/connecting.md)."""
 
 
 class ResponseChecker:
@@ -175,7 +177,8 @@ class ResponseChecker:
         else:
             self._check_cause(self.pending[0], error)
             self.pending[0].error = error
-        if error.routine is None and error.sqlstate not in (_UNKNOWN, _COMMITTED, *_NOT_COMMITTED):
+        is_promoted = error.sqlstate == _PROMOTED_STANDBY and "promoted" in error.text
+        if error.routine is None and not is_promoted and error.sqlstate not in (_UNKNOWN, _COMMITTED, *_NOT_COMMITTED):
             raise Violation(f"unexpected error from the proxy: {error.sqlstate} {error.text}")
         batches = list(self.pending) if error.is_fatal else [self.pending[0]]
         undecided = [transaction for batch in batches for transaction in _list_undecided(batch)]

@@ -18,6 +18,9 @@ from tests.support.proxy.generated.workload import Batch, Workload
 if TYPE_CHECKING:
     from tests.support.proxy.generated.scenario import Scenario
 
+_THINK_TIMES_MS = (*(0, 0, 0, 0, 1, 2, 5, 30) * 3, 400)
+"""The longest lets a failover and a replay finish while the client is idle."""
+
 
 class _CancelConnection:
     def __init__(self, on_closed: Callable[[], None]) -> None:
@@ -128,6 +131,8 @@ class Client:
     def _send_next(self) -> None:
         if self.is_done:
             return
+        if not self._checker.pending:
+            self._scenario.check_idle_client(self._cancel_key)
         if not self._unsent:
             self._unsent.extend(next(self._script, ()))
         if not self._unsent:
@@ -198,7 +203,7 @@ class Client:
             self._checker.fatal = m.read_error_report(body)
         if kind == m.READY_FOR_QUERY and not self._checker.pending:
             self._is_logged_in = True
-            self._network.schedule(self._random.choice((0, 0, 0, 0, 1, 2, 5, 30)), self._send_next)
+            self._network.schedule(self._random.choice(_THINK_TIMES_MS), self._send_next)
 
     def _on_closed(self) -> None:
         self._network.log(self.name, "is disconnected")

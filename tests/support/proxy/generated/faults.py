@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.support.proxy.generated.scenario import Scenario
 
 KEYS = DcsKeys("main")
-_WEIGHTS = {"terminate": 4, "cut": 4, "crash": 5, "switchover": 1, "pause": 1, "hold": 1, "restrict": 0.3}
+_WEIGHTS = {"terminate": 4, "cut": 4, "crash": 5, "switchover": 1, "pause": 1, "hold": 2, "restrict": 0.3}
 
 
 def _to_member(node: Node) -> Member:
@@ -155,7 +155,9 @@ class Faults:
     async def _hold(self) -> None:
         dcs = self._scenario.dcs
         lease = await dcs.grant_lease(60)
-        request = HoldRequest(lease.id, "a test", None, None, 20, 150, reprepare=self._random.random() < 0.3)
+        reprepare = self._random.random() < 0.3
+        epoch = self._random.choice((None, self._servers.epoch))  # a switchover's hold also saves sequence values
+        request = HoldRequest(lease.id, "a test", None, None, 20, 150, reprepare=reprepare, epoch=epoch)
         await dcs.put(f"{KEYS.holds}{lease.id}", request.to_json(), lease)
         await self._sleep()
         await dcs.revoke_lease(lease)

@@ -22,6 +22,7 @@ RARE_EVENTS = (
     *("requeue", "moved transaction", "throttle wait", "quarantine wait", "wait for a standby", "hold timeout"),
     *("resolved as committed", "resolved as aborted", "replay abandoned", "routed read repeated on the primary"),
     *("forwarded cancel", "orphaned statement", "ERROR 40P01", "ERROR 53100", "ERROR 53400", "ERROR VC001"),
+    "replay mismatched",
 )
 
 

@@ -67,10 +67,20 @@ class Scenario:
             self.coverage[f"server {error.sqlstate}"] += 1
             return
         self.coverage[f"{error.severity} {error.sqlstate}"] += 1
-        # A cancel request can interrupt the wait for synchronous replication.
+        # A cancel request can interrupt the wait for synchronous replication, which also costs the connection.
+        if self.client_fault_rate and "the session cannot be moved" in error.text:
+            return
         allowed = ("40P01", "57014", "08007", "VC001", "25P02") if self.client_fault_rate else ("40P01",)
         if self._is_healthy and error.sqlstate not in allowed:
             raise Violation(f"error without a fault: {error.sqlstate} {error.text}")
+
+    def check_idle_client(self, cancel_key: bytes) -> None:
+        """Raise `Violation` if a switchover would wait for a client that has been answered and has no backend."""
+        session = self.proxy._sessions.get((int.from_bytes(cancel_key[:4]), cancel_key[4:]))
+        if session is None or session.server is not None or session._recovery is not None:
+            return
+        if session.has_open_transaction():
+            raise Violation("an idle session without a backend prevents a switchover")
 
     async def run(self) -> None:
         """Run all sessions. Raises `Violation`."""

@@ -12,7 +12,14 @@ from holdfast.core.pgwire import messages as m
 from tests.support.proxy.generated.backend import Backend, Row, SqlError, Steps, Wait, build_report, split_messages
 from tests.support.proxy.generated.ledger import Ledger, to_lsn
 from tests.support.proxy.generated.network import Link, Network
-from tests.support.proxy.generated.statements import BEGIN_READ_ONLY, HIDDEN_WRITE, SET_LOCAL, Action, Template
+from tests.support.proxy.generated.statements import (
+    BEGIN_READ_ONLY,
+    HIDDEN_WRITE,
+    NUMBERS_PER_CLIENT,
+    SET_LOCAL,
+    Action,
+    Template,
+)
 
 _DURATIONS_MS = {
     Wait.STATEMENT: (*[0] * 24, 1, 2, 3, 5, 10, 70),
@@ -235,6 +242,13 @@ class Process(Backend):
             # Only a move repeats the start of a transaction without a failover.
             servers.coverage["moved transaction"] += (servers.epoch, number) in servers.preambles
             servers.preambles.add((servers.epoch, number))
+
+    def _read(self, template: Template, number: int) -> list[Row]:
+        """Let the results of every other client depend on the epoch, so that their replays can mismatch."""
+        rows = super()._read(template, number)
+        if number // NUMBERS_PER_CLIENT % 2:
+            return rows
+        return [[*columns, (facts or b"") + b"%d" % self._servers.epoch] for *columns, facts in rows]
 
     def get_replay_position(self) -> int | None:
         return None if self.node is self._servers.primary else self.node.replayed
