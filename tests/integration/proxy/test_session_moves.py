@@ -247,7 +247,8 @@ async def test_wait_for_a_standby_ends_while_the_values_are_saved(
 
     async def prepare_slowly(router: ReadRouter, work: RoutedWork) -> RoutedWork | None:
         prepared.append(await prepare(router, work))
-        await may_continue.wait()
+        if prepared[-1] is not None:
+            await may_continue.wait()
         return prepared[-1]
 
     trio.run(SEQUENCES)
@@ -256,20 +257,21 @@ async def test_wait_for_a_standby_ends_while_the_values_are_saved(
     (session,) = trio.proxy._sessions.values()
     assert session.server is not None
     monkeypatch.setattr(ReadRouter, "_prepare", prepare_slowly)
-    response = asyncio.create_task(client.send(statement))
-    while not any(prepared):
-        await until(lambda: any(prepared) or response.done())
-        if response.done():  # no standby connection was ready
+
+    async def send_until_routed() -> None:
+        while not any(prepared):  # at first, no standby connection may be ready
+            assert not sqlstates(await client.send(statement))
             await client.send("rollback")
-            response = asyncio.create_task(client.send(statement))
+
+    response = asyncio.create_task(send_until_routed())
+    await until(lambda: any(prepared))
     session.server.pause_reading(True)
     assert not session.prepare_move()
     may_continue.set()
     await until(lambda: session.phase is Phase.CHECKING)
     assert session.routed is None
     session.server.pause_reading(False)
-    assert not sqlstates(await response)
-    await client.send("rollback")
+    await response
     await trio.replace_connections()
     assert values(await client.send("select lastval()")) == ["1"]
 
