@@ -274,21 +274,30 @@ async def test_batch_whose_sync_was_discarded_does_not_affect_the_next() -> None
         harness.close()
 
 
-@pytest.mark.parametrize("latency_s", [0.002, 0.4])
-def test_responses_that_are_read_late_do_not_delay_the_last_commit(latency_s: float) -> None:
+def build_token_source(latency_s: float) -> TokenSource:
+    """Return a source that has seen a commit every second until the time 200."""
     source = TokenSource()
     for sent_s in range(100, 200):
         source.record_commit(sent_s, sent_s + latency_s)
     assert source.last_commit_s == pytest.approx(199 + latency_s)
+    return source
+
+
+def test_responses_that_are_read_late_do_not_delay_the_last_commit() -> None:
+    source = build_token_source(0.002)
     for _ in range(4):
-        source.record_commit(200, 200 + 100 * latency_s)
-    assert 200 < source.last_commit_s < 200 + 15 * latency_s
+        source.record_commit(200, 200.3)
+    assert 200 < source.last_commit_s < 200.03
+
+
+def test_slow_statement_counts_near_its_end() -> None:
+    source = build_token_source(0.002)
+    source.record_commit(200, 230)
+    assert source.last_commit_s == 229.5
 
 
 def test_last_commit_follows_a_latency_that_has_grown() -> None:
-    source = TokenSource()
-    for sent_s in range(100, 200):
-        source.record_commit(sent_s, sent_s + 0.002)
+    source = build_token_source(0.002)
     for sent_s in range(200, 225):
         source.record_commit(sent_s, sent_s + 0.5)
     assert source.last_commit_s == pytest.approx(224.5)

@@ -8,6 +8,7 @@ from holdfast.proxy.routing.route_cache cimport OptionalFeature
 cdef bytes _LSN_LENGTH
 cdef double _MAX_LATENCY_RATIO
 cdef double _LATENCY_MARGIN_S
+cdef double _MAX_READ_DELAY_S
 
 
 cdef class TokenSource(OptionalFeature):

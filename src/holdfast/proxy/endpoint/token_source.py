@@ -12,6 +12,7 @@ IssuedToken = tuple[bytes, int, int]
 _LSN_LENGTH = (8).to_bytes(4, "big")
 _MAX_LATENCY_RATIO = 3.0
 _LATENCY_MARGIN_S = 0.005
+_MAX_READ_DELAY_S = 0.5
 
 
 class TokenSource(OptionalFeature):
@@ -35,12 +36,12 @@ class TokenSource(OptionalFeature):
     def record_commit(self, sent_s: float, now_s: float) -> None:
         """Record the acknowledgment of a commit that was sent at ``sent_s``. Both times are monotonic.
 
-        A response that a busy proxy reads late does not show that the server was still working. The commit
-        therefore counts at most a few times the usual latency after it was sent.
+        A response that a busy proxy reads late does not show that the server was still working. Whatever exceeds
+        a few times the usual latency is taken for such a delay, up to a limit, because the statement may be slow.
         """
         latency_s = min(now_s - sent_s, _MAX_LATENCY_RATIO * self._latency_s + _LATENCY_MARGIN_S)
         self._latency_s += (latency_s - self._latency_s) / 8
-        committed_s = max(sent_s + latency_s, self.last_commit_s)
+        committed_s = max(sent_s + latency_s, now_s - _MAX_READ_DELAY_S, self.last_commit_s)
         self.commit_interval_s += (min(committed_s - self.last_commit_s, 1.0) - self.commit_interval_s) / 8
         self.last_commit_s = committed_s
         if not self.first_commit_s:
