@@ -21,6 +21,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.hold import HoldRequest
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.protocol.request_timer import HELD
 from tests.integration.proxy.test_admission import set_policy
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Pair, fetch, member, until
 
@@ -315,9 +316,14 @@ async def test_lost_transaction_of_an_idle_client_does_not_prevent_a_switchover(
         request = HoldRequest(0, "a switchover", None, None, drain_timeout_ms=1000, max_duration_ms=60_000, epoch=2)
         async with publish_hold(pair.cluster.dcs, KEYS, request, lease_ms=60_000) as hold:
             assert await _wait_for_answers(hold) == ()
-        await until(lambda: len(pair.proxy.clients) == 1)
-        cursor = await alive.execute("commit")
-        assert cursor.statusmessage == "COMMIT"
+            await until(lambda: len(pair.proxy.clients) == 1)
+            (session,) = pair.proxy._sessions.values()
+            write = asyncio.create_task(alive.execute("commit; insert into orders values (1)"))
+            await until(lambda: session.timer.phase == HELD or write.done())
+            assert not write.done()
+            assert not session.has_open_transaction()
+        assert (await write).statusmessage == "COMMIT"
+    assert pair.n2.query("table orders", "app") == [(1,)]
 
 
 async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:

@@ -418,6 +418,7 @@ class Session(FastPath):
         if self._replay is not None and self._replay.interrupt():
             return self.server
         if self._is_behind_own_query():
+            self._cancel_wait()
             self.rejection = _CANCEL_ERROR
             return None
         if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
@@ -675,6 +676,8 @@ class Session(FastPath):
     def _hold(self, request: Request) -> Decision:
         """Stop a statement whose transaction has been lost, or that must wait for a command's hold or for the agent."""
         if self._unreported_loss is not None:
+            if self.server is None and self.is_held and not self.endpoint.databases.holds.is_draining:
+                return Wait(self._wait_released)  # the command has not waited for it, and its batch may go on to write
             return self._report_lost_transaction(request, self._unreported_loss)
         if self._replay is not None:
             return None
@@ -1484,7 +1487,7 @@ class Session(FastPath):
     def prepare_move(self) -> bool:
         """Take the next step before a planned loss of the server, and return whether nothing remains in progress."""
         if self.phase in FAST_BATCH_PHASES and self.server is not None:
-            return False
+            return self.routed is not None
         self.end_idle_batch()
         if self.has_open_transaction():
             return False
@@ -1493,7 +1496,8 @@ class Session(FastPath):
             return True
         self.fall_back()
         is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
-        if is_partial or self.response_queue.has_ignored_syncs or self.phase not in (Phase.TRACKING, Phase.WAITING):
+        is_blocked = is_partial or self.is_client_backlogged or self.response_queue.has_ignored_syncs
+        if is_blocked or self.phase not in (Phase.TRACKING, Phase.WAITING):
             return True  # no query can be inserted, so the values will count as unknown
         if self._is_server_idle(server):
             self._enter_check(Inspection(self.sequences.save(), server.write))
