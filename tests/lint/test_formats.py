@@ -15,6 +15,7 @@ REVIEWED: dict[str, str] = {
     "Event.link": "It is optional in 0.2.0, and this version ignores it.",
     "LostTransactionReport.salvage.script": "Version 0.2.0 then fails to download its unsafe script, as intended.",
     "HoldRequest.epoch": "A proxy that ignores it holds its clients until the request is deleted or expires.",
+    "HoldRequest.report_after_ms": "An older proxy gives only its final answer, so the error names no session.",
     "HoldRequest.surveyed_node": "A survey matches no database, so an older proxy only acknowledges it.",
     "HoldAcknowledgement.backends": "Without it, the proxy's sessions are reported as unknown.",
     "PlannedSwitchover.drain": "It is written only with a new option, which an older agent must not ignore.",

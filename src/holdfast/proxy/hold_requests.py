@@ -102,14 +102,13 @@ class HoldExecutor:
         loop = asyncio.get_running_loop()
         timer = loop.call_later(request.max_duration_ms / 1000, self._release, key, "it has expired")
         try:
-            blockers = await self._drain(key, request)
+            blockers = await self._drain(key, request, request.report_after_ms or request.drain_timeout_ms)
+            if blockers and request.report_after_ms:
+                await self._acknowledge(request, blockers)
+                blockers = await self._drain(key, request, request.drain_timeout_ms - request.report_after_ms)
             if blockers:
                 self._release(key, "transactions are still open")
-            lease = DcsLease(request.lease_id, 0)  # so that the acknowledgement is deleted with the request
-            with suppress(DcsUnavailableError):
-                backends = None if request.surveyed_node is None else self._survey(request.surveyed_node)
-                answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5]), backends).to_json()
-                await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
+            await self._acknowledge(request, blockers)
             self.unanswered.discard(key)
             await is_withdrawn.wait()
             if request.reprepare:
@@ -119,20 +118,22 @@ class HoldExecutor:
             timer.cancel()
             self._holds.result_changes.pop(key, None)
 
-    async def _drain(self, key: str, request: HoldRequest) -> list[str]:
+    async def _acknowledge(self, request: HoldRequest, blockers: list[str]) -> None:
+        lease = DcsLease(request.lease_id, 0)  # so that the acknowledgement is deleted with the request
+        backends = None if request.surveyed_node is None else self._survey(request.surveyed_node)
+        answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5]), backends).to_json()
+        with suppress(DcsUnavailableError):
+            await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
+
+    async def _drain(self, key: str, request: HoldRequest, timeout_ms: int) -> list[str]:
         """Wait for the open transactions, and describe those that remain."""
-        wait = Wait.fixed(request.drain_timeout_ms / 1000, poll_s=DrainTimeouts().hold_poll_s)
+        wait = Wait.fixed(timeout_ms / 1000, poll_s=DrainTimeouts().hold_poll_s)
         sessions = [s for s in self._sessions if s.endpoint is self._endpoint and matches_session(request, s.login)]
         while True:
             sessions = [session for session in sessions if _is_unfinished(session, request)]
             orphans = [s for s in self._endpoint.orphans.list_servers() if request.database in (None, s.database)]
             if not (sessions or orphans) or wait.has_expired() or key not in self._holds.requests:
                 disconnected = [f"a disconnected client (backend {server.process_id})" for server in orphans]
-                if sessions or orphans:  # a command that has given up no longer reads the answer
-                    remaining = [f"{_describe_session(s)}, phase {s.phase.name}" for s in sessions] + disconnected
-                    log.warning(
-                        "hold.transactions_open", reason=request.reason, count=len(remaining), sessions=remaining[:5]
-                    )
                 return [*map(_describe_session, sessions), *disconnected]
             await wait.pause()
 
@@ -170,4 +171,5 @@ def _describe_session(session: Session) -> str:
     login = session.login
     application = login.parameters.get("application_name") or "an application without a name"
     backend = "" if session.server is None else f", backend {session.server.process_id}"
-    return f"{application} (user {login.user}{backend})"
+    backlog = ", not reading its results" if session.is_client_backlogged else ""
+    return f"{application} (user {login.user}{backend}{backlog})"

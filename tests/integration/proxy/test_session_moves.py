@@ -8,9 +8,11 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from structlog.testing import capture_logs
 
+from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
+from holdfast.api.procedure.hold import _wait_for_answers, publish_hold
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.drain import ClientBackend, DrainOptions
 from holdfast.core.model.hold import HoldRequest
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.reads.standbys import RoutedWork
@@ -276,21 +278,72 @@ async def test_wait_for_a_standby_ends_while_the_values_are_saved(
     assert values(await client.send("select lastval()")) == ["1"]
 
 
-async def test_withdrawn_hold_logs_the_open_transactions(trio: ThreeNodeCluster) -> None:
+def build_switchover_hold() -> HoldRequest:
+    return HoldRequest(0, "a switchover", None, None, drain_timeout_ms=5000, max_duration_ms=60_000, epoch=1)
+
+
+@with_session_pooling
+async def test_cancel_request_ends_a_wait_while_the_values_are_saved(trio: ThreeNodeCluster) -> None:
+    trio.run(SEQUENCES)
     client = await trio.connect()
+    await client.send(INSERT)
+    (session,) = trio.proxy._sessions.values()
+    async with publish_hold(trio.cluster.dcs, KEYS, replace(build_switchover_hold(), epoch=None), 60_000) as hold:
+        await _wait_for_answers(hold)
+        response = asyncio.create_task(client.send("select 1"))
+        await until(lambda: session.phase is Phase.WAITING)
+        assert not session.prepare_move()
+        session.cancel()
+        await until(response.done)
+    assert sqlstates(await response) == ["57014"]
+
+
+@with_session_pooling
+async def test_read_on_a_standby_does_not_delay_a_move(trio: ThreeNodeCluster) -> None:
+    client = await trio.connect()
+    await client.send("set holdfast.route = 'auto'")
+    (session,) = trio.proxy._sessions.values()
+    has_run_on_fast_path = False
+    while not has_run_on_fast_path:  # that needs a standby connection and a current catalog
+        session.on_client_data(m.query("select 1"))
+        has_run_on_fast_path = session.routed is not None and session.phase is Phase.FAST_RUNNING
+        assert not has_run_on_fast_path or session.prepare_move()
+        assert await exchange(client, b"", 4) == [b"T", b"D", b"C", b"Z"]
+
+
+async def test_client_that_does_not_read_a_complete_response_does_not_delay_a_move(trio: ThreeNodeCluster) -> None:
+    client = await trio.connect()
+    await client.send("select 1")
+    (session,) = trio.proxy._sessions.values()
+    session.on_client_backpressure(True)
+    async with publish_hold(trio.cluster.dcs, KEYS, build_switchover_hold(), lease_ms=60_000) as hold:
+        assert await _wait_for_answers(hold) == ()
+
+
+async def test_refused_drain_names_a_session_that_the_server_shows_as_idle(trio: ThreeNodeCluster) -> None:
+    async def list_backends() -> list[ClientBackend]:
+        return []
+
+    client = await trio.connect(application_name="report")
     await client.send("begin")
     (session,) = trio.proxy._sessions.values()
-    lease = await trio.cluster.dcs.grant_lease(60)
-    request = HoldRequest(lease.id, "test", None, None, drain_timeout_ms=60_000, max_duration_ms=60_000)
-    await trio.cluster.dcs.put(f"{KEYS.holds}{lease.id}", request.to_json(), lease)
-    await until(lambda: session.is_held)
-    with capture_logs() as logs:
-        await trio.cluster.dcs.revoke_lease(lease)
-        await until(lambda: any(entry["event"] == "hold.transactions_open" for entry in logs))
-    (entry,) = (entry for entry in logs if entry["event"] == "hold.transactions_open")
-    (description,) = entry["sessions"]
-    assert session.server is not None
-    assert f"backend {session.server.process_id}" in description
+    session.on_client_backpressure(True)
+    server = DrainedServer("n1", trio.cluster.dcs, KEYS, list_backends)
+    with pytest.raises(DrainError, match=r"- report \(user trusted, backend \d+, not reading its results\)"):
+        async with Drain(server, DrainOptions(), default_timeout_s=4).hold("a switchover", 1000, epoch=1):
+            pass
+
+
+async def test_hold_is_confirmed_after_a_preliminary_answer(trio: ThreeNodeCluster) -> None:
+    client = await trio.connect()
+    await client.send("begin")
+    request = replace(build_switchover_hold(), drain_timeout_ms=50_000, report_after_ms=1)
+    async with publish_hold(trio.cluster.dcs, KEYS, request, lease_ms=60_000) as hold:
+        assert len(await _wait_for_answers(hold)) == 1
+        await client.send("commit")
+        await until(lambda: not trio.proxy._holds.unanswered)
+        assert await _wait_for_answers(hold) == ()
+        assert trio.proxy.databases.holds.requests
 
 
 async def switch_over(pair: Pair) -> None:

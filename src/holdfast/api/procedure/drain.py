@@ -136,7 +136,10 @@ class Drain:
         """
         lease_ms = block_ms + _TIMEOUTS.renewal_interval_ms + await self._measure_allowance_ms()
         duration_ms = self._timeout_ms + lease_ms
-        request = HoldRequest(0, reason, None, None, duration_ms, duration_ms, epoch=epoch)
+        report_after_ms = self._timeout_ms * 3 // 4
+        request = HoldRequest(
+            0, reason, None, None, duration_ms, duration_ms, epoch=epoch, report_after_ms=report_after_ms
+        )
         async with publish_hold(self._server.dcs, self._server.keys, request, lease_ms) as hold:
             await self.wait_until_idle(hold)
             if not (hold.is_valid or self._accepts_loss):
@@ -176,10 +179,13 @@ class Drain:
         self.lost_work = work
         lines = [backend.describe() for backend in work]
         self._require_consent(lines, f"within the drain timeout of {wait.timeout_s:g} s")
+        blockers = [blocker for answer in answers if answer is not None for blocker in answer.blockers]
+        unfinished = [f"{blocker}: a proxy has yet to complete its request" for blocker in blockers]
+        self._require_consent(unfinished, f"within the drain timeout of {wait.timeout_s:g} s")
         if not (is_confirmed or self._accepts_loss):
             raise HoldError(
                 f"a proxy did not confirm within {wait.timeout_s:g} s that its transactions have ended. "
-                "Check the proxies with `holdfast status`, look for hold.transactions_open in their logs, and try again"
+                "Check the proxies with `holdfast status`, and try again"
             )
         at_risk = [b.describe("it began a transaction that could not be held") for b in running if b not in work]
         at_risk += map(describe_conflict, self._server.list_blocked_standbys())

@@ -29,6 +29,8 @@ class HoldRequest(JsonRecord):
     """If set, the hold ends with this epoch, or when the hold of a switchover takes its place."""
     surveyed_node: str | None = None
     """The node whose backends the acknowledgement lists."""
+    report_after_ms: int | None = None
+    """Time after which a proxy that still has open transactions names them in a preliminary acknowledgement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +38,6 @@ class HoldAcknowledgement(JsonRecord):
     """The answer of one proxy process to a `HoldRequest`."""
 
     blockers: tuple[str, ...]
-    """Some of the clients whose transactions remained open. If there are any, the proxy has released its clients."""
+    """Some clients whose transactions remained open. In a final answer, they mean that the proxy holds no client."""
     backends: dict[int, tuple[str, ...]] | None = None
     """The PIDs of the proxy's backends on ``surveyed_node``, each with the reasons why its session cannot move."""
