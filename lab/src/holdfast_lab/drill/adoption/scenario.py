@@ -16,7 +16,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.cluster.cdc.operations import read_slots
 from holdfast.core.config.settings import parse_client_settings
 from holdfast.system.tasks import cancel_and_wait
-from holdfast_lab.drill.adoption.hosts import HOLDFAST, NODES, Hosts, open_hosts, wait_for
+from holdfast_lab.drill.adoption.hosts import NODES, Hosts, open_hosts, wait_for
 from holdfast_lab.drill.adoption.sources import HandBuiltCluster, PatroniCluster, SourceCluster
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.results.measurement import Measurement
@@ -222,13 +222,16 @@ class _Scenario:
         self._report("changing the configuration, and logging in through a proxy")
         directory = hosts.get_agent_file(NODES[0]).parent
         hosts.edit_settings(directory / "proxy.toml", proxy=self._source.proxy_settings)
-        proxy = await hosts.spawn("proxy.log", (*HOLDFAST, "run", "proxy", "--config", directory / "proxy.toml"))
+        command = (*hosts.holdfast, "run", "proxy", "--config", directory / "proxy.toml")
+        proxy = await hosts.spawn("proxy.log", command)
         await hosts.run_command(self._primary, "config", "set", *map("=".join, values.items()))
         self._source.settings |= values
         self._expect("the logical slot advances", await hosts.fetch(self._primary, _ADVANCE_QUERY), [True])
         options = {"port": hosts.proxy_port, "sslmode": "verify-full", "sslrootcert": directory / "ca.crt"}
 
         async def can_query() -> bool:
+            if proxy.returncode is not None:
+                raise FaultInjectionError(f"the proxy has exited: {(hosts.root / 'proxy.log').read_text()}")
             async with await hosts.connect(NODES[0], user="app", **options) as connection:
                 return bool((await connection.execute("SELECT 1 FROM writes LIMIT 1")).rowcount)
 
