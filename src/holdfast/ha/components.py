@@ -153,6 +153,9 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
     All are alarms, except that the state of a component which may only be slow is unknown.
     """
     missing = {(component.kind, component.name) for component in components if component.problem is not None}
+    # The voters rehearse at different times, so at first only one notices the etcd member of a host that is down.
+    down = {c.host for c in components if c.kind is ComponentKind.AGENT and c.problem and not c.may_be_slow}
+    missing |= {(c.kind, c.name) for c in components if c.kind is ComponentKind.DCS and c.host in down}
     for component in components:
         subject = component.name
         place = ""

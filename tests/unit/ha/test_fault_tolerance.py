@@ -9,7 +9,7 @@ import pytest
 from holdfast.cluster.ops.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import Region
-from holdfast.core.model.components import Component, ProxyHost
+from holdfast.core.model.components import Component, ComponentKind, ProxyHost
 from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
@@ -213,3 +213,23 @@ def test_relay_can_be_replaced_only_with_etcd(cluster: Cluster, dead_members: tu
     snapshot, components = cluster.observe()
     snapshot = replace(snapshot, cluster_state=make_state().demote_region(Region(0, 1, "main", "id", ())))
     assert assess_tolerance(snapshot, components).summary.tolerated_standby_losses == spare
+
+
+@pytest.mark.parametrize(
+    ("problem", "may_be_slow", "codes"),
+    [
+        ("It does not respond.", False, ["agent_unreachable"]),
+        ("It does not respond.", True, ["rehearsal_failed", "component_slow"]),
+        (None, False, ["rehearsal_failed"]),
+    ],
+)
+def test_voter_is_not_blamed_for_the_etcd_member_of_a_host_that_is_down(
+    problem: str | None, may_be_slow: bool, codes: list[str]
+) -> None:
+    failure = RehearsalFailure(RehearsalKind.DCS, "n3", "cannot use etcd member n3", "refused", "")
+    components = [
+        Component(ComponentKind.AGENT, "n2", "n2", failures=(failure,)),
+        Component(ComponentKind.AGENT, "n3", "n3", problem, may_be_slow=may_be_slow),
+        Component(ComponentKind.DCS, "n3", "n3"),
+    ]
+    assert [finding.code for finding in describe_components(components)] == codes
