@@ -276,3 +276,11 @@ def test_slowest_client_is_the_last_to_write_again_or_one_that_never_does(writer
         ]
     )
     assert find_slowest_client_ms(history, writers, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS) == expected_ms
+
+
+@pytest.mark.parametrize(("outcome", "is_stale"), [(WriteOutcome.UNKNOWN, False), (WriteOutcome.ERROR, True)])
+def test_may_lose_exempts_a_commit_in_doubt_that_was_read_and_discarded(outcome: WriteOutcome, is_stale: bool) -> None:
+    history = ClientHistory([attempt(1), attempt(2, outcome)])
+    history.primary_reads += [PrimaryRead(21, 22, 0, 2), PrimaryRead(30, 31, 0, 1)]
+    result = check_history(history, [row(1)], fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS, may_lose=True)
+    assert bool(result.stale_reads) is is_stale

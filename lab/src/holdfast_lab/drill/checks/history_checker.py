@@ -101,6 +101,7 @@ def check_history(
     failed = [a for a in attempts.values() if a.outcome is not WriteOutcome.ACKNOWLEDGED]
     later = sum(a.start_ms > fault_at_ms + injection_ms + IN_FLIGHT_GRACE_MS for a in failed)
     missing = which(WriteOutcome.ACKNOWLEDGED, present=False)
+    discarded = missing + which(WriteOutcome.UNKNOWN, present=False)  # a commit in doubt may have been read too
     lost_async = tuple(k for k in missing if first_async_writer is not None and k[0] >= first_async_writer)
     synchronous = [a for a in attempts.values() if first_async_writer is None or a.writer < first_async_writer]
     acknowledged_at_ms = _list_progress_ms(synchronous, fault_at_ms + injection_ms)
@@ -123,7 +124,7 @@ def check_history(
         rto_ms=rto_ms,
         availability=compute_availability(acknowledged_at_ms, stopped_at_ms),
         recovered=recovered,
-        stale_reads=find_stale_reads(history, lost_ids=frozenset(missing if may_lose else ())),
+        stale_reads=find_stale_reads(history, lost_ids=frozenset(discarded if may_lose else ())),
         split_brain_writes=find_split_brain_writes(synchronous),
     )
 

@@ -56,7 +56,7 @@ def check_writes(history: ClientHistory, checked: HistoryCheckResult, expect: Re
         "{} rows were committed although the client received an error": len(checked.false_errors),
         "{} rows exist that no client wrote": len(checked.unexpected_rows),
         "{} rows that were read in the standby region were discarded": len(checked.read_then_lost),
-        "{} reads on the read-write port were stale": len(checked.stale_reads),
+        f"{{}} reads on the read-write port were stale: {checked.stale_reads[:3]}": len(checked.stale_reads),
         "{} writes were acknowledged by a server after another had been promoted": len(split_brain),
         "{} writes were acknowledged by a region that must not be writable": len(forbidden),
         "{} timelines were used by both regions": len(timelines[0] & timelines[1]) if len(timelines) > 1 else 0,
