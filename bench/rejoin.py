@@ -27,11 +27,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import psutil
+import psycopg
+from psycopg import sql
 from rich.console import Console
 
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.event import Event
-from holdfast.incident.forensics.consistency.operations import Throttle, compare_standbys
 from holdfast.system.files import remove_durably
 from holdfast_lab.drill.checks.history_checker import HistoryCheckResult
 from holdfast_lab.drill.evaluator import check_workload
@@ -222,12 +223,33 @@ def check_growth(rounds: Sequence[RejoinRound]) -> list[str]:
     return problems
 
 
-async def check_consistency(cluster: LocalCluster) -> list[str]:
-    """Report standbys whose data differs from the primary's."""
-    results = await compare_standbys(
-        cluster, (), (), Throttle(1.0), check_indexes=False, progress=lambda progress: None
-    )
-    return [f"{result.node} differs from primary {result.primary}" for result in results if not result.is_consistent]
+async def read_row_versions(connection: psycopg.AsyncConnection) -> dict[tuple[str, str], object]:
+    """Return, by schema and table, the number of rows and a digest of their locations, transactions and values."""
+    cursor = await connection.execute("SELECT schemaname, tablename FROM pg_tables WHERE tableowner = current_user")
+    digests: dict[tuple[str, str], object] = {}
+    for schema, table in await cursor.fetchall():
+        query = sql.SQL("SELECT count(*), sum(hashtextextended(ROW(ctid, xmin, t.*)::text, 0)) FROM {} t")
+        cursor = await connection.execute(query.format(sql.Identifier(schema, table)))
+        digests[schema, table] = await cursor.fetchone()
+    return digests
+
+
+async def check_consistency(cluster: LocalCluster, timeout_s: float) -> list[str]:
+    """Report standbys whose rows differ from the primary's after ``timeout_s``. The workload must have stopped."""
+    async with await psycopg.AsyncConnection.connect(cluster.write_dsn, autocommit=True) as primary:
+        expected = await read_row_versions(primary)
+    if not expected:
+        return ["the primary has no table to compare"]
+    problems = []
+    for node in cluster.nodes:
+        deadline = time.monotonic() + timeout_s
+        async with await psycopg.AsyncConnection.connect(await cluster.reader_dsn(node), autocommit=True) as server:
+            while await read_row_versions(server) != expected:
+                if time.monotonic() > deadline:
+                    problems.append(f"{node} differs from the primary")
+                    break
+                await asyncio.sleep(POLL_S)
+    return problems
 
 
 def build_summary(
@@ -293,7 +315,7 @@ async def main() -> int:
                     problems.append(f"{violation}: {count}")
             problems += check_growth(run.rounds)
             if not run.problems:
-                problems += await check_consistency(cluster)
+                problems += await check_consistency(cluster, options.timeout_s)
         finally:
             await run.workload.close()
     results = build_summary(run.rounds, check_result, problems)

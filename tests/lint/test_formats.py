@@ -30,26 +30,24 @@ REVIEWED: dict[str, str] = {
     "key event_bases": "It contains only ChainHead records.",
     "key event_heads": "It contains only ChainHead records.",
     **{
-        f"worker ConsistencyReader {name}": "It is incompatible, as the changelog says. The command fails with a hint."
-        for name in (
-            *("compute_checksum", "compute_checksum function", "compute_checksum result.function"),
-            *("read_row_versions", "read_row_versions function", "read_row_versions result.function"),
-            *("release_table", "release_table result"),
-        )
-    },
-    **{
-        f"worker ReplicatedDatabases digest_tables{part}": "The same. A cutover fails before it holds any client."
+        f"worker ReplicatedDatabases digest_tables{part}": "Announced. A cutover fails before it holds any client."
         for part in ("", " database", " only", " result")
     },
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
+
+REMOVED_WORKERS = ("worker ConsistencyReader ",)
+"""Workers that served only a command whose removal the changelog announces. A release empties this."""
 
 RULES = {"strict", "fixed", "report", "file"}
 FIELDS = {"mode": (Literal["a", "b"], "a"), "count": (int, Field(1, le=9))}
 
 
 def test_formats_are_compatible_with_the_last_release() -> None:
-    problems = find_incompatibilities(json.loads(SNAPSHOT.read_text()), describe_formats())
+    released = {
+        name: entry for name, entry in json.loads(SNAPSHOT.read_text()).items() if not name.startswith(REMOVED_WORKERS)
+    }
+    problems = find_incompatibilities(released, describe_formats())
     lines = [f"{name} {problem}" for name, problem in problems.items() if name not in REVIEWED]
     assert not lines, "\n".join([*lines, "See docs/internals/formats.md."])
     assert REVIEWED.keys() <= problems.keys()

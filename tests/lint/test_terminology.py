@@ -57,7 +57,6 @@ RETIRED = {
     r"crowds?": "client group",
     r"strangers?": "unauthenticated peer, unexpected row",
     r"house|rooms?": "package, free space, capacity",
-    r"parity": "consistency check",
     r"retrospectives?": "incident report",
 }
 _PATTERN = re.compile("|".join(rf"\b(?P<w{i}>{words})\b" for i, words in enumerate(RETIRED)), re.IGNORECASE)

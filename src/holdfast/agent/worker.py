@@ -26,7 +26,6 @@ from holdfast.cluster.apply.queries import ObjectManager
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.incident.forensics.capture.repository import StoredCapture
-from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
@@ -44,20 +43,6 @@ _FACT_METHODS: Final = (
 )
 ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
-    ConsistencyReader: (
-        ConsistencyReader.list_databases,
-        ConsistencyReader.list_tables,
-        ConsistencyReader.has_same_filenode,
-        ConsistencyReader.compute_checksum,
-        ConsistencyReader.read_row_versions,
-        ConsistencyReader.get_login,
-        ConsistencyReader.log_in,
-        ConsistencyReader.read_insert_lsn,
-        ConsistencyReader.read_replay_lsn,
-        ConsistencyReader.read_block_size,
-        ConsistencyReader.wait_for_replay,
-        ConsistencyReader.check_indexes,
-    ),
     CopySource: (
         CopySource.read_server,
         CopySource.read_database,

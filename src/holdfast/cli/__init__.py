@@ -59,7 +59,6 @@ _COMMANDS = {
     "apply": ".apply:apply",
     "backup": ".backup:backup",
     "check": ".check:check",
-    "check consistency": ".check_consistency:consistency",
     "check failover": ".check_failover:failover",
     "check index": ".index:index",
     "check now": ".check:now",
@@ -196,6 +195,10 @@ class _TaskGroup(_LazyGroup):
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
+        from holdfast.cli.suggestions import REMOVED_COMMANDS
+
+        if args and (path := f"{self.name} {args[0]}") in REMOVED_COMMANDS:
+            raise click.UsageError(f"The command `holdfast {path}` was removed. {REMOVED_COMMANDS[path]}")
         if self.default_command is None or (args and args[0] in self._children):
             return super().make_context(info_name, args, parent, **extra)
         return self.default_command.make_context(info_name, args, parent, **extra)

@@ -31,7 +31,6 @@ PRIMARY_REGION_COMMANDS = frozenset(
         "backup create",
         "backup expire",
         "backup mark",
-        "check consistency",
         "check index migration",
         "check tuning",
         "cluster game-day run",

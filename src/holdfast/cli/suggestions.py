@@ -19,6 +19,11 @@ EQUIVALENTS = {
 }
 """Commands by their names in ``patronictl``, and by other likely guesses."""
 
+REMOVED_COMMANDS = {
+    "check consistency": "Use pg_amcheck and pg_checksums: see `holdfast manual admin/consistency`.",
+}
+"""The alternative to each subcommand that an earlier release had."""
+
 LAB_COMMANDS = ("demo", "down", "lab", "up")
 """Commands in the manual that exist only with pg-holdfast-lab."""
 

@@ -478,7 +478,6 @@ _FAILOVER_TEMPLATES = {
     "isolation.failed": "could not {operation} its isolation using {measure}: {reason}",
     "isolation.command": "ran the command to {operation} the isolation of {node}: {outcome}",
     "fence.done": "ran the fencing command against {node}: {outcome}",
-    "consistency.checked": "compared the standbys with the primary{requested_by}: {outcome}",
     "incident.reported": "wrote the report of incident {incident}{requested_by}",
     "cluster.started": "started the cluster{requested_by}",
     "cluster.stopped": "stopped the cluster{requested_by}",

@@ -198,14 +198,13 @@ class SnapshotEvidence:
 
 @dataclass(frozen=True, slots=True)
 class VerificationEvidence:
-    """Extent of the data loss. ``compared`` holds the results of any consistency checks."""
+    """Extent of the data loss."""
 
     nothing_lost: bool
     transactions: int
     lost_bytes: int
     divergence_lsn: str | None
     rows: int
-    compared: tuple[str, ...]
 
     @property
     def message(self) -> str:
@@ -219,7 +218,7 @@ class VerificationEvidence:
             if self.divergence_lsn is not None
             else ""
         )
-        return "; ".join((lost + wal, *(self.compared or ("data not compared: run `holdfast check consistency`",))))
+        return lost + wal
 
 
 @dataclass(frozen=True, slots=True)
@@ -513,15 +512,13 @@ def _evaluate_verification(
     if history.rejoined_ms is None:
         return StepStatus(step, StepState.RUNNING, began_ms, note=f"{history.old_primary} has not rejoined yet")
     rows = context.find_events("rows.salvaged", "rows.partially_salvaged", source=history.old_primary)
-    checks = context.find_events("consistency.checked")
-    ended_ms = max(history.rejoined_ms, *(context.get_offset_ms(e) for e in (*listed, *rows, *checks)), began_ms)
+    ended_ms = max(history.rejoined_ms, *(context.get_offset_ms(e) for e in (*listed, *rows)), began_ms)
     evidence = VerificationEvidence(
         context.nothing_lost,
         context.transactions,
         _get_int_detail(listed[-1], "lost_bytes") if listed else 0,
         str(listed[-1].detail.get("divergence_lsn")) if listed else None,
         sum(_get_int_detail(e, "rows") for e in rows),
-        tuple(str(e.detail.get("outcome")) for e in checks),
     )
     return StepStatus(step, StepState.DONE, began_ms, ended_ms, evidence)
 

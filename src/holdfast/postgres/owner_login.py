@@ -84,16 +84,12 @@ class PrivilegedOwnerError(PostgresError):
 
 @dataclass(frozen=True, slots=True)
 class OwnerLogin:
-    """Credentials from `create_login`. They also work on a standby that has replayed their creation."""
+    """Credentials from `create_login`."""
 
     name: str
     password: str = field(repr=False)
     role: str = "none"
     """The current role of its sessions."""
-
-    def __post_init__(self) -> None:
-        if not self.name.startswith(f"{LOGIN_GROUP}_"):  # it may come from a request
-            raise ValueError(f"{self.name!r} is not an owner login")
 
     def build_dsn(self, dsn: str) -> str:
         """Return ``dsn`` with this login's name and password. A program that uses it must set `role` itself."""

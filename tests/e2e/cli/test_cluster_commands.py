@@ -481,7 +481,6 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
         "status",
         "incident events",
         "check failover",
-        "check consistency",
         "incident capture list",
         "incident list",
         "incident export --everything",
@@ -523,7 +522,7 @@ def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Ru
         done = holdfast(*command.split(), "--config", file, "--json")
         assert (done.returncode in (0, 1), "Error" in done.stderr) == (True, False), (command, done.stderr)
         assert isinstance(json.loads(done.stdout), dict | list)
-    for command in ("pause", "switchover", "cluster procedure forget restart", "check consistency"):
+    for command in ("pause", "switchover", "cluster procedure forget restart"):
         assert_refused(holdfast(*command.split(), "--config", file), "needs the operator right")
 
 

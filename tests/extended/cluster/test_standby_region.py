@@ -50,7 +50,7 @@ async def assert_replicates(home: LocalCluster, standby: LocalCluster) -> None:
 
 async def test_commands_for_the_primary_are_refused_and_configuration_follows(regions: Regions) -> None:
     home, standby = regions
-    lines = "config set work_mem=9MB", "check consistency", "incident outcome 5", "switchover", "switchover --at 23:59"
+    lines = "config set work_mem=9MB", "incident outcome 5", "switchover", "switchover --at 23:59"
     for line in (
         *lines,
         "status slots",

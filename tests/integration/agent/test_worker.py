@@ -20,10 +20,8 @@ from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.proposal import is_covered
 from holdfast.incident.forensics.capture.repository import StoredCapture
-from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.catalog import CatalogReader
-from holdfast.postgres.owner_login import OwnerLogin
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.postgres.fixtures import installation, lab, template
@@ -88,9 +86,7 @@ async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: L
         assert is_covered(stats, ("id",))
 
 
-async def test_worker_refuses_unlisted_classes_methods_and_logins(cluster: ClusterClient) -> None:
-    forged = OwnerLogin("holdfast_login_0", "")
-    object.__setattr__(forged, "name", "postgres")
+async def test_worker_refuses_unlisted_classes_methods_and_arguments(cluster: ClusterClient) -> None:
     async with start_worker(cluster, NODE) as worker:
         with pytest.raises(ConfigurationError, match="does not provide Lab"):
             await worker.open(Lab, "postgres")
@@ -98,13 +94,8 @@ async def test_worker_refuses_unlisted_classes_methods_and_logins(cluster: Clust
             await worker.open(StoredCapture, "epoch-1/../..")
         with pytest.raises(ConfigurationError, match="does not provide _fetch"):
             await (await worker.open(CatalogReader, "postgres"))._fetch("SELECT 1")
-        reader = await worker.open(ConsistencyReader, "postgres", NODE)
-        table = next(table for table in await reader.list_tables("postgres") if table.name == "orders")
-        (chunk,) = table.split_into_chunks()
-        await reader.log_in(await reader.get_login(table))
-        assert (await reader.compute_checksum(table, chunk)).rows == ROWS
-        with pytest.raises(ConfigurationError, match="refused the arguments of log_in"):
-            await reader.log_in(forged)
+        with pytest.raises(ConfigurationError, match="refused the arguments of find_relation_names"):
+            await worker._exchange({"call": "find_relation_names", "arguments": {"keys": 1}})
 
 
 async def test_disconnect_cancels_the_running_statement(cluster: ClusterClient, lab: Lab) -> None:

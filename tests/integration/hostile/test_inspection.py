@@ -14,7 +14,6 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier
@@ -26,7 +25,6 @@ from holdfast.health.tuning.prewarm.queries import BufferCache
 from holdfast.health.tuning.workload.deadlock_log import DeadlockLogReader
 from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
-from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
@@ -107,41 +105,7 @@ async def setup(lab: Lab) -> AsyncIterator[Setup]:
         yield Setup(lab, primary, standby, database, owner)
 
 
-async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: Setup) -> None:
-    await setup.as_superuser("a", f"CREATE EXTENSION amcheck SCHEMA {quote_identifier(SCHEMA)}")
-    counts, keys = {}, {}
-    async with (
-        ConsistencyReader.open(setup.dsn("a"), "a") as primary,
-        ConsistencyReader.open(setup.dsn("b"), "b") as standby,
-    ):
-        for table in await primary.list_tables(DATABASE):
-            (chunk,) = table.split_into_chunks()
-            login = await primary.get_login(table)
-            await primary.log_in(login)
-            expected, on_primary = (
-                await primary.compute_checksum(table, chunk),
-                await primary.read_row_versions(table, chunk),
-            )
-            versions, lsn = on_primary.versions, await primary.read_insert_lsn()
-            await replication.write_heartbeat(setup.primary.instance, 1, None)  # flushes the WAL
-            await standby.wait_for_replay(lsn, 60)
-            await standby.log_in(login)
-            assert await standby.compute_checksum(table, chunk) == expected
-            assert (await standby.read_row_versions(table, chunk)).versions == versions
-            assert len({version.digest for version in versions}) == expected.rows
-            checked = await standby.check_indexes(table)
-            assert checked is not None
-            assert checked[1] == []
-            counts[table.name], keys[table.name] = expected.rows, [version.key for version in versions]
-
-        replaced = next(table for table in await primary.list_tables(DATABASE) if table.name == "z")
-        await setup.as_owner("""ALTER TABLE "x.y".z RENAME TO old;
-            CREATE VIEW "x.y".z AS SELECT '(0,1)'::tid AS ctid, public.trap() AS xmin""")
-        with pytest.raises(PostgresError, match="renamed or dropped"):
-            await primary.compute_checksum(replaced, replaced.split_into_chunks()[0])
-    assert counts == {TABLE: 3, "guarded": 1, "revoked": 1, "granted": 0, "z": 0, "y.z": 0}
-    assert keys[TABLE] == ["(1,one)", "(2,one)", "(3,one)"]
-
+async def test_reconcile_does_not_elevate_user_code(setup: Setup) -> None:
     async with KeyedTable.open(setup.dsn("a"), format_name(SCHEMA, TABLE)) as keyed:
         assert await keyed.is_unique(["id", "t"])
         rows = await keyed.fetch_rows(["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)])
@@ -149,7 +113,7 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
     for name in ("public.guarded", "public.revoked"):
         async with KeyedTable.open(setup.dsn("a"), name) as keyed:
             assert await keyed.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
-    assert "trap ran as" in setup.lab.server_log("b")
+    assert "trap ran as" in setup.lab.server_log("a")
     setup.assert_contained()
 
 

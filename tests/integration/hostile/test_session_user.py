@@ -9,7 +9,6 @@ from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.queries import suggest_index
 from holdfast.health.tuning.prewarm.queries import BufferCache, PrewarmBatch
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
-from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.catalog import CatalogReader
@@ -56,24 +55,12 @@ async def read_catalogs(primary: Server) -> None:
     await cache.close_sessions()
 
 
-async def read_tables(lab: Lab, primary: Server, standby: Server) -> None:
+async def read_tables(primary: Server) -> None:
     for text in ("SELECT *, 'open'::state::text, 'a'::varchar = 'b'::varchar FROM shown, parts", "TABLE items"):
         await suggest_index(primary.instance, "shop", OWNER, text)
     for name in ("app.items", "app.parts"):
         async with KeyedTable.open(build_dsn(primary), name) as keyed:
             assert len(await keyed.fetch_rows(["id"], [("1",)])) == 1
-    async with (
-        ConsistencyReader.open(build_dsn(primary), "a") as first,
-        ConsistencyReader.open(build_dsn(standby), "b") as second,
-    ):
-        for table in await first.list_tables("shop"):
-            login = await first.get_login(table)
-            await lab.until_equal(primary, standby)
-            (chunk,) = table.split_into_chunks()
-            for reader in (first, second):
-                await reader.log_in(login)
-                assert (await reader.compute_checksum(table, chunk)).rows == 1
-                assert len((await reader.read_row_versions(table, chunk)).versions) == 1
 
 
 async def test_user_code_sees_no_superuser_outside_the_exceptions(lab: Lab) -> None:
@@ -81,15 +68,14 @@ async def test_user_code_sees_no_superuser_outside_the_exceptions(lab: Lab) -> N
     await lab.execute("a", "CREATE EXTENSION pg_buffercache")
     await lab.execute("a", "CREATE DATABASE shop")
     admin = await lab.connect("a", dbname="shop")
-    await admin.execute(f"CREATE EXTENSION amcheck; CREATE EXTENSION pg_prewarm; {SCHEMA}")
+    await admin.execute(f"CREATE EXTENSION pg_prewarm; {SCHEMA}")
     await admin.execute("REVOKE CONNECT ON DATABASE shop FROM PUBLIC; ALTER EVENT TRIGGER on_ddl ENABLE ALWAYS")
-    standby, _ = await lab.standby("b")
 
     await read_catalogs(primary)
-    await read_tables(lab, primary, standby)
-    logs = {node: await read_log(lab, node) for node in "ab"}
-    assert list_kinds(logs["a"] + logs["b"], as_superuser=True) == set()
-    assert list_kinds(logs["a"], as_superuser=False) >= {
+    await read_tables(primary)
+    log = await read_log(lab, "a")
+    assert list_kinds(log, as_superuser=True) == set()
+    assert list_kinds(log, as_superuser=False) >= {
         *PLANNED,
         "cast",
         "operator",
@@ -97,13 +83,6 @@ async def test_user_code_sees_no_superuser_outside_the_exceptions(lab: Lab) -> N
         "policy",
         "partition_key",
     }
-    assert list_kinds(logs["b"], as_superuser=False) >= PLANNED
-
-    # An exception: amcheck itself changes to the owner, as autovacuum does.
-    async with ConsistencyReader.open(build_dsn(standby), "b") as reader:
-        for table in await reader.list_tables("shop"):
-            await reader.check_indexes(table)
-    assert list_kinds(await read_log(lab, "b"), as_superuser=True) == {"index_expression", "index_predicate"}
 
     # Each kind of object does report a superuser.
     await (await lab.connect("a", dbname="shop")).execute(USE_EVERYTHING)

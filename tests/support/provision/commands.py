@@ -16,7 +16,6 @@ ROUTINE = (
     ("check failover", "pg-prod-0"),
     ("status slots", "has no logical slots"),
     ("cluster monitoring export monitoring", "cluster .*: pg-prod-01, pg-prod-02, pg-prod-03, .*:\\d+"),
-    ("check consistency", "pg-prod-0"),
     ("config policy set objective_rto_ms=20000", "policy changed"),
     ("config policy show", "objective_rto_ms.*20,?000"),
     ("pause", "pause"),

@@ -39,4 +39,4 @@ def test_sources_are_tried_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_agent_imports_no_module_that_only_its_workers_need() -> None:
     code = "import sys, holdfast.agent.run; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert [name for name in loaded if name.endswith((".consistency", ".reconcile", ".fact_reader"))] == []
+    assert [name for name in loaded if name.endswith((".reconcile", ".fact_reader"))] == []

@@ -70,6 +70,20 @@ def test_unknown_command_gets_a_suggestion(line: str, path: str) -> None:
     assert path in COMMANDS
 
 
+@pytest.mark.parametrize(
+    ("line", "alternative"),
+    [
+        ("check consistency", "pg_amcheck"),
+        ("check consistency n2 --indexes", "pg_amcheck"),
+    ],
+)
+def test_removed_command_names_its_alternative(line: str, alternative: str) -> None:
+    done = CliRunner().invoke(main, line.split())
+    assert done.exit_code == 2
+    assert "was removed" in done.output
+    assert alternative in done.output
+
+
 @pytest.mark.parametrize("line", ["remove", "reload", "traffic history"])
 def test_unrelated_command_is_not_suggested(line: str) -> None:
     assert "Did you mean" not in CliRunner().invoke(main, line.split()).output

@@ -50,17 +50,6 @@ COMPLETE = [
     event(1300, PROXY, "clients.held", 2, None, held=9, longest_ms=240, refused=0, unknown=1, rolled_back=0),
     event(5200, PROXY, "ramp.step", 2, "ramp.healthy", percent=50, limit=25, baseline=50, waited=0),
     event(9200, PROXY, "ramp.ended", 2, "ramp.full", duration_ms=8990),
-    event(
-        20_000,
-        "commands",
-        "consistency.checked",
-        2,
-        None,
-        outcome="n1 has what n2 has",
-        holds=True,
-        author="eve",
-        address="db1",
-    ),
     event(30_000, "commands", "incident.reported", 2, None, incident=2, files=["a.html"], author="eve", address="db1"),
 ]
 ORDERED = sorted(COMPLETE, key=lambda e: e.at_ms)
@@ -81,7 +70,7 @@ def test_every_step_of_complete_incident_has_evidence() -> None:
         "I": IsolationEvidence(("n2",), True, False, None),
         "L": LoadShedEvidence((PROXY,), 5, 10),
         "O": CaptureEvidence("/c/1", 40, 9000, ""),
-        "V": VerificationEvidence(True, 0, 400, "0/5000", 0, ("n1 has what n2 has",)),
+        "V": VerificationEvidence(True, 0, 400, "0/5000", 0),
         "E": RampEvidence(1, 8990),
         "R": ReportEvidence("eve", ("a.html",)),
     }
@@ -91,7 +80,7 @@ def test_every_step_of_complete_incident_has_evidence() -> None:
         "I": (50, 90),
         "L": (190, 210),
         "O": (200, 700),
-        "V": (700, 20_000),
+        "V": (700, 900),
         "E": (210, 9200),
         "R": (30_000, 30_000),
     }
@@ -242,7 +231,7 @@ def test_timeline_renders_running_waiting_and_done_steps() -> None:
     (incident,) = build_incidents([*BEFORE, *COMPLETE])
     late = list(render_steps(incident.steps, 1_000_000))
     assert all(line[0] == "✓" for line in late)
-    assert late[5].count("█") > WIDTH * 0.9
+    assert late[6].count("█") > WIDTH * 0.9
     assert {len(line.split("done: ")[0]) for line in late} == {len(late[0].split("done: ")[0])}
 
 

@@ -484,8 +484,6 @@ class Timeouts(Section):
     """Time after which a consumer that confirms nothing counts as stalled."""
     index_advice_timeout_ms: ClassVar[int] = 60_000
     """Time for planning a statement to suggest an index, which takes several logins on a saturated server."""
-    consistency_stall_timeout_ms: ClassVar[int] = 30_000
-    """Time without progress of a standby's replay after which `holdfast check consistency` fails."""
     walsender_idle_timeout_ms: ClassVar[int] = 1500
     """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
     streaming.

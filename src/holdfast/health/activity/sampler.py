@@ -162,7 +162,7 @@ def _has_lock_waits(rows: Mapping[int, BackendRow]) -> bool:
 
 
 def _is_monitoring(row: BackendRow) -> bool:
-    """Return whether a session is an agent's. Holdfast's other work, such as a consistency check, is real load."""
+    """Return whether a session is an agent's. Holdfast's other work, such as a reconciliation, is real load."""
     return row.is_own and (row.application == APPLICATION_NAME or row.user == REPLICATION_ROLE)
 
 

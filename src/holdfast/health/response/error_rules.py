@@ -90,7 +90,7 @@ _MEANINGS: Final = {
     "57014": ("the statement timed out or was canceled", "Look for a lock or slow plan, and check statement_timeout."),
     "58": ("the server could not access a file", f"On its host, run `journalctl -k` and {SERVER_LOG_COMMAND}."),
     "P0": ("a function or trigger raised an exception", _LOG_HINT),
-    "XX": ("internal error or corrupt data", f"Run `holdfast check consistency`. {_LOG_HINT}"),
+    "XX": ("internal error or corrupt data", f"See `holdfast manual admin/consistency`. {_LOG_HINT}"),
 }
 """The meaning and the remedy, by SQLSTATE or its class."""
 

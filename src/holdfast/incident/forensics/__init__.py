@@ -1,1 +1,1 @@
-"""Investigation after a failover: captures, lost transactions, reconciliation and consistency checks."""
+"""Investigation after a failover: captures, lost transactions and reconciliation."""

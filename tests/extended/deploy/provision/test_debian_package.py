@@ -158,7 +158,7 @@ def test_failover_works_between_installation_and_restart(
         workstation.bed.hosts[former].run(f"kill -KILL $({READ_POSTMASTER_PID})")
         wait_until(lambda: json.loads(workstation.attempt("holdfast status --json").stdout)["primary"] != former)
     assert workstation.wait_until_healthy()["primary"] != former
-    workstation.run("holdfast check consistency")  # starts a worker on each node
+    workstation.run("holdfast check tuning")  # starts a worker on each node
     refused = workstation.attempt("holdfast restart --rolling --agents")
     assert "would not start" in refused.stdout + refused.stderr
     assert read_running_versions(workstation) == {NEW}
