@@ -133,7 +133,7 @@ DEVELOPER_OPTIONS = (
     "timeouts.read_lease_ms", "timeouts.agent_statement_timeout_ms", "timeouts.capture_upload_interval_ms",
     "timeouts.rejoin_timeout_ms", "timeouts.probe_timeout_ms", "timeouts.dcs_request_timeout_ms",
     "timeouts.dcs_hedge_delay_ms", "timeouts.dcs_watch_timeout_ms", "timeouts.server_connect_timeout_ms",
-    "timeouts.proxy_lease_s", "timeouts.node_lease_s", "hooks.retry_delay_s", "prewarm_max_list_kib",
+    "timeouts.proxy_lease_s", "timeouts.node_lease_s", "hooks.retry_delay_s",
     "breaker_failure_threshold", "breaker_open_ms", "backup_start_delay_s", "standby_readmit_delay_ms",
 )  # fmt: skip
 """Parameters of Holdfast's own algorithms. A setting that is in neither table is an advanced setting."""

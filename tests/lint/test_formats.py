@@ -12,6 +12,11 @@ from holdfast.core.model.compatibility import AddedIn
 from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, find_incompatibilities
 
 REVIEWED: dict[str, str] = {
+    "agent GET /hot": "An older standby that gets no list of blocks prewarms nothing.",
+    "NodeReport.cache": "It is optional in 0.3.0, and this version ignores it.",
+    "Policy.prewarm_max_list_kib": "It has a default in 0.3.0, and this version ignores it.",
+    "Policy.prewarm_mib_per_s": "The same.",
+    **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "Event.link": "It is optional in 0.2.0, and this version ignores it.",
     "LostTransactionReport.salvage.script": "Version 0.2.0 then fails to download its unsafe script, as intended.",
     "HoldRequest.epoch": "A proxy that ignores it holds its clients until the request is deleted or expires.",

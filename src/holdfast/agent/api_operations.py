@@ -154,7 +154,6 @@ OPERATIONS: Final = {
     "POST /activity/stop": Operation(
         "Cancel a statement or terminate a session of this node.", request=StopRequest, response=RequestResult
     ),
-    "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
     "GET /slots": Operation("Return the logical slots. Only the primary's agent answers.", response=SlotsReport),
     "POST /slots/sync": Operation("Exchange the state of the logical slots. Internal to the agents."),
     "GET /lost": Operation("List the node's reports of lost transactions.", response=list[LostTransactionReport]),

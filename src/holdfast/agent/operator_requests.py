@@ -20,6 +20,7 @@ from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.config.removed_settings import describe_removed_settings, drop_removed_settings
 from holdfast.core.config.timeouts import DrainTimeouts, RegionCommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
@@ -563,6 +564,11 @@ class ClusterControl:
         return self._dcs_cache.is_policy_unreadable
 
     async def set_policy(self, changes: dict[str, Any]) -> tuple[bool, str]:
+        """Validate and apply ``changes``. Removed settings, which an older command may send, only get a notice."""
+        is_accepted, message = await self._change_policy(drop_removed_settings("policy", changes))
+        return is_accepted, "; ".join((message, *describe_removed_settings("policy", changes)))
+
+    async def _change_policy(self, changes: dict[str, Any]) -> tuple[bool, str]:
         """Validate and apply ``changes``, retrying if the policy is changed concurrently."""
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None:

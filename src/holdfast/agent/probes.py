@@ -155,17 +155,6 @@ class HttpPeerClient:
             ):
                 await response.read()
 
-    async def fetch_hot_blocks(self, api_url: str) -> str:
-        """Return the node's list of hot blocks. Raises OSError or TimeoutError."""
-        url = build_api_url(api_url, "/hot")
-        limit = self._limit(url, self._timeouts.hang_timeout_ms)  # the list can be large
-        try:
-            async with limit, self._get_session().get(url) as response:
-                response.raise_for_status()
-                return await response.text()
-        except aiohttp.ClientError as error:
-            raise OSError(str(error)) from error
-
     async def fetch_region(self, api_url: str, tag: str) -> RegionReport:
         """Return a report from the other region; see `RegionClient`."""
         wait_ms = 2 * self._timeouts.heartbeat_interval_ms if tag else 0

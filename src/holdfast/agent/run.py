@@ -249,7 +249,6 @@ def _create_background_process(
             topology=get_topology(),
             nodes=tuple(cache.nodes.values()),
             leader=agent.find_leader_record(),
-            remote_primary=agent.find_remote_primary(),
             server=ServerAccess.from_instance(instance),
             archivers=tuple(archiver.build_view() for archiver in archivers),
             retention=cache.retention,

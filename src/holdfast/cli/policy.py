@@ -9,6 +9,7 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
+from holdfast.core.config.removed_settings import describe_removed_settings
 from holdfast.core.model.errors import ConfigurationError
 
 
@@ -51,7 +52,10 @@ def set_policy(changes: tuple[str, ...], as_json: bool) -> None:
     `durability=degrading`, `synchronous_node_count=2`, `n3.promotable=false`, `classes.background.users=etl,reports`.
     An empty VALUE resets a setting, or a whole class (`classes.background=`), to its default.
     """
-    submit_request("/policy", parse_changes(changes), as_json)
+    parsed = parse_changes(changes)
+    if removed := describe_removed_settings("policy", parsed):
+        raise ConfigurationError("; ".join(removed))
+    submit_request("/policy", parsed, as_json)
 
 
 @click.command()

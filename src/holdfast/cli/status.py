@@ -143,7 +143,6 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
         *map(Text, _format_section("zones", [_format_loss(zone) for zone in snapshot.zones])),
         *map(Text, _format_section("backups", list(format_backup_status(snapshot)))),
         *map(Text, _format_policy(snapshot)),
-        *_format_caches(snapshot),
         *_format_section("delayed", list(_format_delayed_standbys(snapshot))),
         *_format_scheduled_switchover(snapshot),
         *_render_voters(snapshot),
@@ -193,10 +192,6 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
             yield f"PENDING RESTART {node.name}: {reasons} (run `holdfast restart --rolling --pending`)", "yellow"
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
-    for text in sorted(
-        {text for node in snapshot.nodes if node.cache is not None for text in node.cache.missing_extensions}
-    ):
-        yield f"cache prewarming is unavailable: {text}", "yellow"
     if snapshot.last_canary is not None:
         yield f"last canary: {snapshot.last_canary}", ""
     for procedure in snapshot.procedures:
@@ -234,12 +229,6 @@ def _format_setting(value: object) -> str:
 
 def _format_section(heading: str, lines: list[str]) -> list[str]:
     return [f"{'' if number else heading:12}{line}" for number, line in enumerate(lines)]
-
-
-def _format_caches(snapshot: ClusterStatus) -> list[str]:
-    known = [(node.name, node.cache) for node in snapshot.nodes if node.cache is not None and node.cache.hot_blocks]
-    warm = [f"{name} has {100 - 100 * cache.missing_blocks // cache.hot_blocks} %" for name, cache in known]
-    return [f"caches      {', '.join(warm)} of the primary's hot blocks"] if warm else []
 
 
 def _format_delayed_standbys(snapshot: ClusterStatus) -> Iterator[str]:

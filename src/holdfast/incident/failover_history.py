@@ -433,8 +433,6 @@ _FAILOVER_TEMPLATES = {
     "response.grown": "grew the volume {volume} to {size}",
     "response.stopped": "stopped a statement of {session}",
     "ramp.ended": "ended the ramp after {duration_ms} ms",
-    "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
-    "{duration_ms} ms",
     "backup.done": "took the {type} backup {label} of {bytes} bytes in {duration_ms} ms",
     "backup.failed": "could not finish the {job}: {reason}",
     "backup.verified": "restored and checked backup {label} in {duration_ms} ms",
@@ -455,7 +453,6 @@ _FAILOVER_TEMPLATES = {
     "upgrade.switch_ended": "ends an interrupted cutover or rollback; cluster {active} is writable",
     "slots.restart": "restarts its standby to load logical slots: {slots}",
     "slots.gap_cleared": "cleared the gap of logical slot {slot}{requested_by}",
-    "cache.cold": "cannot prewarm its cache: {reason}",
     "ramp.requested": "received a ramp request{requested_by}: {action}",
     "wal.analyzed": "found {transactions} transactions ({lost_bytes} bytes of WAL) after the divergence point "
     "{divergence_lsn}",

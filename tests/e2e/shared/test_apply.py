@@ -161,3 +161,11 @@ async def test_extension_that_one_standby_lacks_is_refused(
     with pytest.raises(ConfigurationError, match=f'databases.orders.extensions: {standby} lacks "citext"'):
         await operations.apply_declaration(cluster, Declaration.model_validate(document), print)
     assert await read_state(cluster) == before
+
+
+async def test_removed_policy_setting_only_causes_a_warning(cluster: LocalCluster) -> None:
+    declaration = Declaration.model_validate({"policy": {"prewarm_mib_per_s": 32, "breaker_open_ms": 300}})
+    report = await operations.apply_declaration(cluster, declaration, lambda step: None)
+    (warning,) = report.warnings
+    assert "policy.prewarm_mib_per_s was removed" in warning
+    assert (await cluster.read_policy()).breaker_open_ms == 300

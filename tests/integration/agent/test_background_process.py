@@ -113,7 +113,6 @@ class Parent:
             topology=ClusterTopology("main"),
             nodes=(),
             leader=None,
-            remote_primary=None,
             server=ServerAccess(None, settings.postgres, installation, "", ClusterConfig(), {}),
             archivers=(),
             retention=NO_RETENTION_SETTING,

@@ -21,7 +21,6 @@ from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.index_rules import build_migration
 from holdfast.health.tuning.advisor.queries import suggest_index
-from holdfast.health.tuning.prewarm.queries import BufferCache
 from holdfast.health.tuning.workload.deadlock_log import DeadlockLogReader
 from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
@@ -202,13 +201,12 @@ async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Se
     assert last.compute_end(segment_bytes) == limit
 
 
-async def test_index_advice_and_prewarming_do_not_elevate_user_code(setup: Setup) -> None:
+async def test_index_advice_does_not_elevate_user_code(setup: Setup) -> None:
     await setup.as_owner("""
         CREATE TABLE {schema}."big%s" WITH (parallel_workers = 0)
             AS SELECT i AS {column}, repeat('x', 60) FROM generate_series(1, 100000) i;
-        CREATE INDEX ON {schema}."big%s" (({column} + public.folded())) WHERE {column} < 0; ANALYZE {schema}."big%s";
-        CREATE FUNCTION {schema}.pg_prewarm(regclass, text, text, int, int) RETURNS int8
-            LANGUAGE sql AS 'SELECT public.trap()'""")
+        CREATE INDEX ON {schema}."big%s" (({column} + public.folded())) WHERE {column} < 0; ANALYZE {schema}."big%s"
+        """)
     query = setup.database.format('SELECT * FROM {schema}."big%s" WHERE {column} = 17').as_string()
     proposal = await suggest_index(setup.primary.instance, DATABASE, OWNER, query)
     assert proposal is not None
@@ -222,15 +220,6 @@ async def test_index_advice_and_prewarming_do_not_elevate_user_code(setup: Setup
         table = await reader.describe_table(SCHEMA, "big%s")
     assert table is not None
     assert ((COLUMN,), True) in [(index.columns, index.is_valid) for index in table.indexes]
-
-    await setup.lab.execute("a", "CREATE EXTENSION pg_buffercache")
-    await setup.as_superuser("a", f"CREATE EXTENSION pg_prewarm SCHEMA {quote_identifier(SCHEMA)}")
-    await setup.lab.until_equal(setup.primary, setup.standby)
-    caches = BufferCache(setup.standby.instance)
-    batches = (await caches.plan_prewarm(await BufferCache(setup.primary.instance).list_hot_blocks(1 << 20))).batches
-    assert {batch.database for batch in batches} == {DATABASE}
-    assert sum([await caches.prewarm(batch) for batch in batches]) > 0
-    await caches.close_sessions()
     setup.assert_contained()
 
 

@@ -7,7 +7,6 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.queries import suggest_index
-from holdfast.health.tuning.prewarm.queries import BufferCache, PrewarmBatch
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
@@ -49,10 +48,6 @@ async def read_catalogs(primary: Server) -> None:
             assert await read()
         for name in ("items", "parts", "part", "stored"):
             assert await facts.describe_table("app", name)
-    cache = BufferCache(instance)
-    lines = [line.partition(" ")[2] for line in (await cache.list_hot_blocks(1 << 20)).splitlines()]
-    assert await cache.prewarm(PrewarmBatch("shop", 0, "\n".join(lines)))
-    await cache.close_sessions()
 
 
 async def read_tables(primary: Server) -> None:
@@ -65,10 +60,9 @@ async def read_tables(primary: Server) -> None:
 
 async def test_user_code_sees_no_superuser_outside_the_exceptions(lab: Lab) -> None:
     primary = await lab.primary("a")
-    await lab.execute("a", "CREATE EXTENSION pg_buffercache")
     await lab.execute("a", "CREATE DATABASE shop")
     admin = await lab.connect("a", dbname="shop")
-    await admin.execute(f"CREATE EXTENSION pg_prewarm; {SCHEMA}")
+    await admin.execute(SCHEMA)
     await admin.execute("REVOKE CONNECT ON DATABASE shop FROM PUBLIC; ALTER EVENT TRIGGER on_ddl ENABLE ALWAYS")
 
     await read_catalogs(primary)

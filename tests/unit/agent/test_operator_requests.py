@@ -68,6 +68,13 @@ async def test_policy_change_records_previous_values(dcs: MemoryDcs) -> None:
     }
 
 
+async def test_removed_policy_setting_is_ignored_with_a_notice(dcs: MemoryDcs) -> None:
+    done, message = await stale_control(dcs, "n1").set_policy({"durability": "degrading", "prewarm_mib_per_s": 32})
+    assert done
+    assert "policy.prewarm_mib_per_s was removed" in message
+    assert await stored(dcs) == Policy(durability=Durability.DEGRADING)
+
+
 async def test_policy_is_not_changed_while_a_peer_has_a_newer_one(dcs: MemoryDcs) -> None:
     alarm = ClusterStateProblem.POLICY_OUTDATED.description
     o = observation(peers={"n2": replace(peer(N2, alarm=alarm), last_poll_succeeded=True)})

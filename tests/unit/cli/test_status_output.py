@@ -19,7 +19,6 @@ from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.core.model.node_report import CacheReport
 from holdfast.health.checks.types import HealthReport
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
@@ -59,21 +58,6 @@ def render(status: ClusterStatus) -> list[str]:
         _render_status(status, HealthReport(status.healthy, tuple(status.list_findings())))
     )
     return page.getvalue().splitlines()
-
-
-def test_cache_warmth_is_shown_and_missing_extension_reported_once() -> None:
-    cache = CacheReport(hot_blocks=1000, missing_blocks=30, missing_extensions=("CREATE EXTENSION pg_prewarm",))
-    page = render(
-        replace(
-            STATUS,
-            nodes=(
-                replace(PRIMARY, cache=CacheReport(missing_extensions=cache.missing_extensions)),
-                replace(CLONING, cache=cache),
-            ),
-        )
-    )
-    assert page.count("cache prewarming is unavailable: CREATE EXTENSION pg_prewarm") == 1
-    assert "caches      n2 has 97 % of the primary's hot blocks" in page
 
 
 def test_clone_progress_is_shown() -> None:

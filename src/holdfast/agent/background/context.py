@@ -132,7 +132,7 @@ class BackgroundContext:
         if state is not self._applied:
             self._applied = state
             self.instance.follow(state.server)
-            for record in filter(None, (*state.nodes, state.remote_primary)):
+            for record in state.nodes:
                 use_published_address(record)
         return state
 

@@ -10,7 +10,6 @@ from holdfast.agent.background.child import BackgroundServices
 from holdfast.agent.background.context import BackgroundContext
 from holdfast.agent.background.interface import BackgroundReport, SetDumping
 from holdfast.agent.inventory_routes import build_inventory_routes
-from holdfast.agent.probes import HttpPeerClient
 from holdfast.api.service import ServiceRoute
 from holdfast.backup import jobs
 from holdfast.backup import service as backup
@@ -24,7 +23,6 @@ from holdfast.health.checks import service as checks
 from holdfast.health.collector_process import Collector, SectionSource
 from holdfast.health.statistics.service import StatisticsService
 from holdfast.health.tuning.advisor.service import IndexAdvisor
-from holdfast.health.tuning.prewarm import service as prewarm
 from holdfast.health.tuning.statements import service as statements
 from holdfast.health.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.health.tuning.workload.service import ClassLimitEnforcer
@@ -58,12 +56,10 @@ def create_services(token: Tokens, context: BackgroundContext) -> BackgroundServ
     )
     statistics = StatisticsService(instance, history.sampler, history.add_lag)
     monitor = statements.StatementMonitor(instance)
-    peers = HttpPeerClient(settings.timeouts, token, tls=settings.tls)
-    warmer = prewarm.PrewarmService(context, instance, peers, is_paused, lambda: context.state.remote_primary)
     is_upstream = partial(_is_upstream, context)
     scheduler = checks.CheckScheduler(context, get_topology, is_upstream, is_paused, LocalCollector(settings))
     deadlocks = DeadlockMonitor(context, instance)
-    tasks = [service.run for service in (advisor, enforcer, history, statistics, monitor, warmer, scheduler, deadlocks)]
+    tasks = [service.run for service in (advisor, enforcer, history, statistics, monitor, scheduler, deadlocks)]
     tasks += [history.record_traffic, backups.runner.run, backups.rescuer.run]
     tasks += [service.run for service in backups.services]
     tasks += [recorder.run for recorder in backups.recorders]
@@ -78,13 +74,12 @@ def create_services(token: Tokens, context: BackgroundContext) -> BackgroundServ
         history=history,
         monitor=monitor,
         scheduler=scheduler,
-        warmer=warmer,
     )
     return BackgroundServices(
         tasks,
         routes,
         lambda: backups.services[0].render_metrics() + statistics.render_metrics() + scheduler.render_metrics(),
-        lambda: BackgroundReport(warmer.report, backups.rescuer.delayed_standby_report),
+        lambda: BackgroundReport(backups.rescuer.delayed_standby_report),
     )
 
 
@@ -144,7 +139,6 @@ def build_routes(
     history: activity.ActivityService | None = None,
     monitor: statements.StatementMonitor | None = None,
     scheduler: checks.CheckScheduler | None = None,
-    warmer: prewarm.PrewarmService | None = None,
 ) -> list[ServiceRoute]:
     """Return the routes of these services. The defaults are for a witness, which has no background process."""
     return [
@@ -153,7 +147,6 @@ def build_routes(
         *activity.build_routes(history),
         statements.build_route(monitor),
         checks.build_route(scheduler),
-        *prewarm.build_routes(warmer),
         *jobs.build_routes(None if backups is None else backups.runner),
         *rescue.build_routes(None if backups is None else backups.rescuer),
         backup.build_route(() if backups is None else backups.services),

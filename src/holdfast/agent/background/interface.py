@@ -22,7 +22,6 @@ from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import NodeRecord
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding
-from holdfast.core.model.node_report import CacheReport
 from holdfast.core.model.retention import RetentionSetting
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.postgres.installation import Installation
@@ -86,7 +85,6 @@ class AgentState:
     topology: ClusterTopology
     nodes: tuple[NodeRecord, ...]
     leader: NodeRecord | None
-    remote_primary: NodeRecord | None
     server: ServerAccess
     archivers: tuple[ArchiverView, ...]
     retention: RetentionSetting
@@ -98,7 +96,6 @@ class AgentState:
 class BackgroundReport:
     """The child's parts of the `NodeReport`. Its publication is also the child's heartbeat."""
 
-    cache: CacheReport | None = None
     delayed_standby: DelayedStandbyReport | None = None
 
 

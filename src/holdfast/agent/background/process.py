@@ -117,9 +117,9 @@ class BackgroundProcess:
 
     def extend_report(self, report: NodeReport) -> NodeReport:
         parts = self._read_current_report()
-        if parts is None or (parts.cache is None and parts.delayed_standby is None):
+        if parts is None or parts.delayed_standby is None:
             return report
-        return replace(report, cache=parts.cache, delayed_standby=parts.delayed_standby)
+        return replace(report, delayed_standby=parts.delayed_standby)
 
     def _read_current_report(self) -> BackgroundReport | None:
         if self._report is None:

@@ -37,6 +37,7 @@ from holdfast.cluster.ops.cluster_config import (
 from holdfast.cluster.ops.dcs_members import list_awaited_hosts
 from holdfast.cluster.ops.restart import restart_rolling
 from holdfast.core.config.policy import Policy
+from holdfast.core.config.removed_settings import describe_removed_settings
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import ClusterState, NodeOperation
 from holdfast.core.model.compatibility import find_release_blocker, find_required_releases
@@ -97,6 +98,7 @@ class _ApplyRun:
         self._workers = workers
         self._managers: dict[str, ObjectManager] = {}
         self.report = ApplyReport(ignored=rules.list_ignored_keys(declaration))
+        self.report.warnings += describe_removed_settings("policy", declaration.policy or {})
 
     async def execute(self, *, restart: bool) -> None:
         cluster = self._cluster

@@ -31,7 +31,7 @@ from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, Store
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.lease import LeaseRecord
-from holdfast.core.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
+from holdfast.core.model.node_report import EvidenceItem, HealthState, NodeReport
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
@@ -78,8 +78,6 @@ class NodeStatus:
     isolated: str | None = None
     """The reason why the node rejects client connections, if it is isolated."""
     delayed_standby: DelayedStandbyReport | None = None
-    cache: CacheReport | None = None
-    """The state of buffer cache prewarming; None if it is disabled."""
     findings: tuple[Finding, ...] = ()
     pending_restart: tuple[str, ...] = ()
     """Parameters and binaries that take effect at the next start of the server."""
@@ -721,7 +719,6 @@ def _build_node_status(
         alarm=report.alarm,
         progress=report.progress,
         isolated=report.isolation_reason,
-        cache=report.cache,
         delayed_standby=report.delayed_standby,
         findings=report.findings,
         pending_restart=report.pending_restart,

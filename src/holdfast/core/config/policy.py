@@ -6,11 +6,12 @@ import re
 from enum import StrEnum
 from typing import Annotated, Any
 
-from pydantic import Field, ValidationError, ValidationInfo, field_validator
+from pydantic import Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic_core import from_json
 
 from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
+from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
 from holdfast.core.model.drain import MAX_DRAIN_TIMEOUT_S
@@ -134,10 +135,6 @@ class Policy(validation.DynamicSettings):
         ("background",), max_length=64
     )
     """Traffic classes whose work is not essential."""
-    prewarm_mib_per_s: int = Field(0, ge=0, le=10_000)
-    """Read rate at which standbys and a new primary load the primary's cached blocks. 0 disables prewarming."""
-    prewarm_max_list_kib: int = Field(4096, ge=16, le=65_536)
-    """Size limit of the list of cached blocks. About 40 bytes describe up to 64 blocks."""
     breaker_failure_threshold: int = Field(5, ge=0, le=1000)
     """Consecutive failed connections that open a server's circuit breaker. 0 disables it."""
     breaker_open_ms: int = Field(200, ge=10, le=60_000)
@@ -326,6 +323,11 @@ class Policy(validation.DynamicSettings):
             raise StoredStateError(f"the policy cannot be read: {describe_invalid_record(error)}") from error
         except ValueError as error:
             raise StoredStateError(f"the policy cannot be read: invalid JSON: {error}") from error
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("policy", values)
 
     @field_validator("max_staleness_s_by_query")
     @classmethod

@@ -7,6 +7,7 @@ from typing import ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
+from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.config.validation import Section
 
 MAX_LEASE_MS = 120_000
@@ -313,8 +314,6 @@ class Timeouts(Section):
     """Time for a standby to start, stream or replay before it is restarted or, if that did not help, cloned."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Timeout of a query on each voter's persistent connection to the primary."""
-    prewarm_timeout_ms: int = Field(300_000, ge=0, le=3_600_000)
-    """Time for a new primary to load the blocks that were cached on the former one."""
     stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time for a fast shutdown outside a switchover before PostgreSQL is killed. When the agent itself stops, the time
     counts only while the shutdown checkpoint makes no progress, for up to five minutes."""
@@ -462,8 +461,6 @@ class Timeouts(Section):
     """Time for an agent to return those samples."""
     deadlock_check_interval_ms: ClassVar[int] = 2000
     """Interval at which the primary's agent checks for new deadlocks."""
-    prewarm_interval_ms: ClassVar[int] = 60_000
-    """Interval between comparisons of buffer caches for prewarming. A scan takes about 1 s per 8 GB."""
     slot_sample_interval_ms: ClassVar[int] = 500
     """Interval at which the primary's agent samples the logical slots."""
     slot_sync_interval_ms: ClassVar[int] = 900
@@ -508,6 +505,11 @@ class Timeouts(Section):
     """Delay between attempts to resume a watch while all endpoints refuse it."""
     lease_margin_ms: ClassVar[int] = 500
     """Time before lease expiry at which a primary that could not renew is killed. A kill takes about 50 ms."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("timeouts", values)
 
     @model_validator(mode="after")
     def _validate_ratios(self) -> Self:

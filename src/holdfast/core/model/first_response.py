@@ -19,13 +19,13 @@ class IncidentKind(StrEnum):
 
 RULES: Final = {
     "disk.free-wal": "free space is low, so checkpoints remove unneeded WAL instead of recycling it",
-    "disk.pause-background": "a volume is running out of space, so scheduled test restores and prewarming are paused",
+    "disk.pause-background": "a volume is running out of space, so scheduled test restores are paused",
     "disk.delay-writes": "a volume of the primary is filling and has less than twice its reserve free",
     "disk.reject-writes": "writes have left a volume of the primary less than its reserve",
     "disk.stop-statement": "the session writes data or temporary files, and less than half of the reserve is free",
-    "lag.pause-background": "the standby does not keep up, so scheduled test restores and prewarming are paused",
+    "lag.pause-background": "the standby does not keep up, so scheduled test restores are paused",
     "lag.delay-writes": "no promotable standby keeps up with the primary, so a failover would be slow",
-    "memory.pause-background": "the host is out of memory, so scheduled test restores and prewarming are paused",
+    "memory.pause-background": "the host is out of memory, so scheduled test restores are paused",
     "memory.stop-statement": "the host is out of memory, and the statement uses a fifth of it or more",
     "connections.pace-logins": "many clients are logging in at once, so established sessions are served first",
 }

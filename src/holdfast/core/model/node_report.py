@@ -123,17 +123,6 @@ class ReplicaReport:
 
 
 @dataclass(frozen=True, slots=True)
-class CacheReport:
-    """Buffer cache of a node compared with that of the current or, on a primary, the former primary."""
-
-    hot_blocks: int = 0
-    """Blocks cached on that primary, limited to this node's cache size."""
-    missing_blocks: int = 0
-    missing_extensions: tuple[str, ...] = ()
-    """Required extensions that are missing, each with a hint."""
-
-
-@dataclass(frozen=True, slots=True)
 class NodeReport(JsonRecord):
     """State of a node as observed by its agent."""
 
@@ -166,8 +155,6 @@ class NodeReport(JsonRecord):
     waiting_ms: int | None = None
     isolation_reason: str | None = None
     """Restrictions that apply while the node is isolated, and their cause."""
-    cache: CacheReport | None = None
-    """None if prewarming is off."""
     findings: tuple[Finding, ...] = ()
     pending_restart: tuple[str, ...] = ()
     """Parameters and binaries that take effect at the next start of the server."""

@@ -1,1 +1,1 @@
-"""Optional performance services of the agent: workload limits, cache prewarming and the index advisor."""
+"""Optional performance services of the agent: workload limits and the index advisor."""

@@ -1,0 +1,29 @@
+"""Settings of an earlier release that are accepted and ignored, so that its records and files remain valid."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, TypeVar, cast
+
+T = TypeVar("T")
+
+_AUTOPREWARM: Final = "use the ramp and PostgreSQL's autoprewarm; see `holdfast manual admin/overload`"
+REMOVED_SETTINGS: Final = {
+    "policy.prewarm_max_list_kib": _AUTOPREWARM,
+    "policy.prewarm_mib_per_s": _AUTOPREWARM,
+    "timeouts.prewarm_timeout_ms": _AUTOPREWARM,
+}
+"""The alternative to each setting, by section and name. No guarantee may depend on one of them."""
+
+
+def drop_removed_settings(section: str, values: T) -> T:
+    """Return ``values`` without the removed settings of ``section``. Anything but a dict is returned as it is."""
+    if not isinstance(values, dict):
+        return values
+    return cast(T, {name: value for name, value in values.items() if f"{section}.{name}" not in REMOVED_SETTINGS})
+
+
+def describe_removed_settings(section: str, names: Iterable[str]) -> list[str]:
+    """Return a message with the alternative for each of ``names`` that was removed from ``section``."""
+    keys = (f"{section}.{name}" for name in names)
+    return [f"{key} was removed and has no effect: {REMOVED_SETTINGS[key]}" for key in keys if key in REMOVED_SETTINGS]
