@@ -14,7 +14,6 @@ import click
 from holdfast.cli.canary import canary_options, get_observation_s, print_report
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.import_pgbouncer import import_pgbouncer
 from holdfast.cli.output import (
     StepPrinter,
     cluster_options,
@@ -39,7 +38,7 @@ _Values = tuple[dict[str, str], list[str]]
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change on every node, but do not store it.")
 
 
-@click.group(commands=[import_pgbouncer])
+@click.group()
 def config() -> None:
     """Manage the PostgreSQL parameters and HBA rules of all nodes, and Holdfast's policy."""
 

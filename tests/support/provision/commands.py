@@ -131,7 +131,6 @@ LOCAL = {
             "cluster certificates create-ca",
             "cluster certificates issue",
             "cluster certificates renew",
-            "config import-pgbouncer",
             "init",
             "manual",
         ),

@@ -1,1 +1,1 @@
-"""Mapping of PgBouncer settings to Holdfast settings, for the admin console and ``config import-pgbouncer``."""
+"""PgBouncer's names for the proxy's settings, which the admin console shows and sets."""

@@ -43,7 +43,7 @@ class SettingMapping:
         Raises `ValueError` with a message for the operator.
         """
         if isinstance(self.default, tuple):
-            return split_names(text)
+            return tuple(name for part in text.split(",") if (name := part.strip()))
         if not isinstance(self.default, int | float):
             return text
         try:
@@ -53,10 +53,6 @@ class SettingMapping:
         if number == 0 and self.zero_means_unlimited:
             raise ValueError("this limit cannot be disabled with 0; use a large value instead")
         return int(number) if number.is_integer() else number
-
-
-def split_names(text: str) -> tuple[str, ...]:
-    return tuple(name for part in text.split(",") if (name := part.strip()))
 
 
 SETTING_MAPPINGS: Final[Mapping[str, SettingMapping]] = {
