@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from pydantic import BaseModel, TypeAdapter
+from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
 from holdfast import __version__
@@ -43,8 +43,15 @@ FIXED = frozenset({
 })  # fmt: skip
 """Records that a process can neither reject nor read in part without a risk, so that they cannot gain fields."""
 
+OTHER_RECORDS = frozenset({
+    "AbsentAnswers", "BackendWaits", "BackupRequest", "CatalogVersion", "CertificateCheck", "ClientTrust",
+    "ConnectionShortage", "HbaRule", "InterruptedCommits", "LoginCheck", "LoginCheckResult", "Md5Check", "PeerReply",
+    "PeerRequest", "Policy", "ProxyBackends", "QuorumProgress", "ReplicationProgress", "RoleAccess", "RoleLookup",
+})  # fmt: skip
+"""Types that are stored or exchanged, but are no `JsonRecord`."""
+
 _CONSTANT = r"(?:[A-Z_]+_FORMAT|(?!_?UNDEFINED)[A-Z_]*_FILE|API_VERSION|FORMAT_VERSION)"
-_DEFINITION = re.compile(rf"(?m)^class \w+\((?:JsonRecord|StrictRecord|BaseModel)|^{_CONSTANT}\b")
+_DEFINITION = re.compile(rf"(?m)^class |^{_CONSTANT}\b")
 _LOWER_BOUNDS = ("minimum", "exclusiveMinimum", "minItems", "minLength")
 _UPPER_BOUNDS = ("maximum", "exclusiveMaximum", "maxItems", "maxLength", "maxProperties")
 
@@ -58,14 +65,16 @@ def describe_formats() -> Formats:
     """Describe everything that this version stores or exchanges."""
     formats: Formats = {"release": {"value": __version__}}
     formats |= {f"key {name}": {"value": key} for name, key in vars(DcsKeys("c")).items() if isinstance(key, str)}
-    records: dict[str, type] = {"Policy": Policy}
+    records: dict[str, type] = {}
     for module in _import_modules():
         for name, value in vars(module).items():
             if re.fullmatch(_CONSTANT, name) and isinstance(value, int | str):
-                formats[f"file {value}" if name.endswith("_FILE") else name] = {"value": value}
+                key = f"file {value}" if name.endswith("_FILE") else name
+                assert formats.setdefault(key, {"value": value})["value"] == value, f"two constants are named {name}"
             elif isinstance(value, type) and _is_record(value):
                 assert records.setdefault(value.__name__, value) is value, f"two records are named {name}"
-    assert records.keys() >= FIXED
+    missing = (FIXED | OTHER_RECORDS) - records.keys()
+    assert not missing, f"no module defines {', '.join(sorted(missing))}"
     for name, kind in records.items():
         is_strict = issubclass(kind, StrictRecord | Policy)
         formats |= describe_type(name, kind, "strict" if is_strict else "fixed" if name in FIXED else "report")
@@ -84,14 +93,13 @@ def _import_modules() -> Iterator[ModuleType]:
     for root, package in ((ROOT / "src", "holdfast"), (ROOT / "lab/src", "holdfast_lab/sandbox")):
         for path in sorted((root / package).rglob("*.py")):
             parts = path.relative_to(root).with_suffix("").parts
-            if parts[1] != "cli" and _DEFINITION.search(path.read_text()):
-                yield importlib.import_module(".".join(parts))
+            if parts[-1] != "__main__" and _DEFINITION.search(path.read_text()):
+                yield importlib.import_module(".".join(parts).removesuffix(".__init__"))
 
 
 def _is_record(kind: type) -> bool:
-    if dataclasses.is_dataclass(kind):
-        return JsonRecord in kind.__mro__ or (kind.__name__.endswith("Request") and ".backup." in kind.__module__)
-    return issubclass(kind, BaseModel) and kind.__module__.startswith("holdfast.core.model.")
+    """Decide by the name and the bases alone, so that a record can move to another module."""
+    return kind.__name__ in OTHER_RECORDS or (dataclasses.is_dataclass(kind) and JsonRecord in kind.__mro__)
 
 
 def _describe_worker() -> Formats:
@@ -191,7 +199,10 @@ def _check_addition(rule: str, properties: dict[str, Any], released: str, curren
 
 
 def _check_change(rule: str | None, old: dict[str, Any], new: dict[str, Any]) -> str | None:
-    for key in sorted(old.keys() | new.keys()):
+    keys = old.keys() | new.keys()
+    if "x-added-in" not in new:  # the last release reads the field, so it may always be written
+        keys.discard("x-added-in")
+    for key in sorted(keys):
         before = old.get(key, "nothing")
         after = new.get(key, "nothing")
         if before != after and not (rule == "file" and key in old and _is_wider(key, before, new.get(key))):

@@ -17,27 +17,6 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_max_list_kib": "It has a default in 0.3.0, and this version ignores it.",
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
-    "Event.link": "It is optional in 0.2.0, and this version ignores it.",
-    "LostTransactionReport.salvage.script": "Version 0.2.0 then fails to download its unsafe script, as intended.",
-    "HoldRequest.epoch": "A proxy that ignores it holds its clients until the request is deleted or expires.",
-    "HoldRequest.report_after_ms": "An older proxy gives only its final answer, so the error names no session.",
-    "HoldRequest.surveyed_node": "A survey matches no database, so an older proxy only acknowledges it.",
-    "HoldAcknowledgement.backends": "Without it, the proxy's sessions are reported as unknown.",
-    "PlannedSwitchover.drain": "It is written only with a new option, which an older agent must not ignore.",
-    "RegionRequest.drain": "It is sent only with a new option, which an older agent must not ignore.",
-    "RemoteRegion.state.upgrade": "It is never written, because a paired region cannot be upgraded in place.",
-    "ProcedureRecord.kind": "Only an import writes the new value, and the changelog says to upgrade first.",
-    "RunnerRecord.kind": "The same.",
-    "SlotMarker.is_unprotected": "Version 0.2.0 ignores it, and raises no alarm for such a consumer, as before.",
-    "SlotMarker.is_unrecorded": "Version 0.2.0 ignores it, and raises no alarm for such a slot, as before.",
-    "CHAIN_FORMAT": "It was stored only in Event.link.",
-    "ChainHead": "Only 0.2.0 reads and writes this record, and it accepts a missing or old one.",
-    "key event_bases": "It contains only ChainHead records.",
-    "key event_heads": "It contains only ChainHead records.",
-    **{
-        f"worker ReplicatedDatabases digest_tables{part}": "Announced. A cutover fails before it holds any client."
-        for part in ("", " database", " only", " result")
-    },
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 
@@ -89,6 +68,13 @@ def test_change_of_a_nested_field_is_reported_unless_its_rule_allows_it(
         new = describe("1.1.0", rule, FIELDS | {name: field})
         problems = find_incompatibilities(describe("1.0.0", rule, FIELDS), new)
         assert list(problems) == ([] if rule in allowed else [f"Outer.inner.{name}"]), rule
+
+
+def test_annotation_can_be_removed_once_its_field_is_released() -> None:
+    annotated = describe("1.1.0", "strict", {"added": (Annotated[int, AddedIn("1.1.0")], 0)})
+    plain = describe("1.1.0", "strict", {"added": (int, 0)})
+    assert not find_incompatibilities(annotated, plain)
+    assert list(find_incompatibilities(plain, annotated)) == ["Outer.inner.added"]
 
 
 def test_changed_key_and_removed_route_are_reported() -> None:

@@ -20,7 +20,7 @@ from tools.launcher.environment import LauncherError
 def main() -> None:
     common = argparse.ArgumentParser(add_help=False)
     common.add_argument("--output", type=Path, default=ROOT / "dist", metavar="DIR", help="default: dist in the clone")
-    common.add_argument("--version", help="use this version instead of that of the sources, such as 0.2.0+site1")
+    common.add_argument("--version", help="use this version instead of that of the sources, such as 0.3.0+site1")
     parser = argparse.ArgumentParser(prog="packaging/build", description=__doc__)
     artifacts = parser.add_subparsers(required=True, metavar="ARTIFACT")
     artifacts.add_parser("wheel", parents=[common], help="a portable compiled wheel").set_defaults(build=build_wheel)

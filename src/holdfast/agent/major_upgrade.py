@@ -417,7 +417,7 @@ class UpgradeService:
         reports = {name: peer.report for name, peer in o.peers.items()}
         reports[o.node] = self._agent.build_report()
         cache = self._agent.dcs_cache
-        blocker = next(rules.list_blockers(cache.cluster_state, o.policy, reports, cache.proxy_addresses.values()), "")
+        blocker = next(rules.list_blockers(cache.cluster_state, o.policy, reports), "")
         return (None, blocker) if blocker else select_own_node(o, requested)
 
     async def _convert(self, request: UpgradeRequest) -> None:

@@ -403,8 +403,6 @@ class ClusterControl:
             return False, state.no_primary_reason
         if plan.target is not None and plan.target not in state.data_nodes:
             return False, f"there is no node {plan.target}; the nodes are {', '.join(state.data_nodes)}"
-        if blocker := find_release_blocker(None, plan, self._list_releases(state)):  # any agent may have to start it
-            return False, blocker
         if self.is_leader() and (refusal := await self._check_unlogged(force=plan.force)):
             return False, refusal
         timestamp = self._event_log.take_timestamp()

@@ -28,7 +28,7 @@ STATE_FILE = "promise.json"
 RELEASED_FILE = "released"
 """Marker that `holdfast cluster release` leaves in the state directory. An agent would stop the released server."""
 PERSISTENT_STATE_FORMAT = 2
-"""Version of everything that an agent stores. Format 1 had different field names in reports and in the DCS."""
+"""Version of everything that an agent stores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,15 +127,10 @@ class PersistentStateFile(PersistentStateStore):
                 f"node.state_dir: {self._path} is damaged ({error.errors()[0]['msg']}); if it cannot be restored, "
                 "remove it together with the data directory, and the node will be cloned again"
             ) from error
-        if state.format > PERSISTENT_STATE_FORMAT:
-            raise ConfigurationError(f"node.state_dir: {self._path} was written by a newer version: use that version")
-        if state.format < PERSISTENT_STATE_FORMAT:
+        if state.format != PERSISTENT_STATE_FORMAT:
             raise ConfigurationError(
                 f"node.state_dir: {self._path} has state format {state.format}, but this version requires "
-                f"format {PERSISTENT_STATE_FORMAT}. No files were changed. Run the previous "
-                "version, dump the databases with pg_dumpall, and restore them into a new cluster. To join a cluster "
-                "that already runs this version, move node.state_dir and postgres.data_dir away; the node is then "
-                "cloned."
+                f"format {PERSISTENT_STATE_FORMAT}. No files were changed. Use the version that wrote it"
             )
         if state.cluster != cluster:
             raise ConfigurationError(

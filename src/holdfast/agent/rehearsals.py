@@ -110,7 +110,7 @@ class LocalServerRehearsals:
             ):
                 primary = ServerProfile.from_json(await response.read())
         except (aiohttp.ClientError, OSError):
-            return  # the rehearsal of that agent reports the path, and an older version lacks the route
+            return  # the rehearsal of that agent reports the path
         own = await self.inspector.read_profile(headers["Authorization"].encode())
         if own.config_version != primary.config_version:
             return  # a change is being applied; a node that cannot apply it reports config_rejected

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated
 
 from pydantic import computed_field
 
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity, JobStatus, VerificationRecord
 from holdfast.core.model.archive import ArchiveState
-from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
@@ -70,7 +68,7 @@ class BackupListing(JsonRecord):
     """The incomplete backups that pgBackRest has finished. They may only have lost their record."""
     retention: RetentionSetting = NO_RETENTION_SETTING
     """The newest known setting of the retention period. Expiry applies no shorter one."""
-    earlier: Annotated[tuple[EarlierVersion, ...], AddedIn("0.3.0")] = ()
+    earlier: tuple[EarlierVersion, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -136,7 +136,7 @@ def _list_vip_services(topology: ClusterTopology, proxies: Sequence[ProxyFacts])
 def _list_services_of_address(topology: ClusterTopology, proxies: Sequence[ProxyFacts]) -> Iterator[Component]:
     states = {find_proxy_host(topology, p.record): p.virtual_address for p in proxies if p.virtual_address}
     holders = [host for host, state in states.items() if state["is_holder"]]
-    # A proxy that does not respond, or has an older version, may be the holder.
+    # A proxy that does not respond may be the holder.
     is_complete = all(p.virtual_address for p in proxies if p.record.virtual_write_address)
     for host, state in states.items():
         problem = state["problem"]

@@ -121,7 +121,7 @@ def reports_removed_wal(finding: Finding) -> bool:
 
 
 def list_peer_repairs(o: Observation) -> dict[str, RepairReport]:
-    """Return the recent reports of the other data nodes, by name. An earlier version sends none."""
+    """Return the recent reports of the other data nodes, by name."""
     names = () if o.cluster_state is None else o.cluster_state.data_nodes
     reports = (get_fresh_report(o, name) for name in names if name != o.node)
     return {report.node: report.repair for report in reports if report is not None and report.repair is not None}
@@ -211,7 +211,7 @@ def _is_exhausted(case: RepairCase) -> bool:
 
 
 def _awaits_other_rebuild(case: RepairCase) -> bool:
-    """Return whether a clone must wait for one that needs no turn: a rejoin, `node reinit` or an earlier version's."""
+    """Return whether a clone must wait for one that needs no turn: a rejoin or `node reinit`."""
     if case.step is not RepairStep.CLONE or case.has_begun:
         return False
     reports = (get_fresh_report(case.o, name) for name in case.state.data_nodes if name != case.o.node)

@@ -55,11 +55,7 @@ class ServerRepairs:
     async def restore_objects(self) -> list[str]:
         """Repair Holdfast's database objects on a writable primary, and describe what was repaired."""
         session = self._instance.get_session("objects", settings=schema.NO_LOCK_WAIT)
-        return (
-            await schema.restore_objects(session)
-            or await restore_epoch_records(self._instance)
-            or await schema.migrate_oids(session)
-        )
+        return await schema.restore_objects(session) or await restore_epoch_records(self._instance)
 
     async def drop_abandoned_logins(self) -> None:
         """Drop the owner logins that a crash or a failover has left on a writable primary."""

@@ -61,11 +61,6 @@ _OBJECTS: Final[Mapping[str, tuple[str, str]]] = {
         f"has_table_privilege('{PROBE_ROLE}', to_regclass('holdfast.heartbeat')::oid, 'SELECT')) IS TRUE",
         _PROBE_GRANTS,
     ),
-    "column holdfast.epochs.divergence_lsn": (
-        "NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('holdfast.epochs') "
-        "AND attname = 'fork_lsn')",  # its name in earlier versions
-        'ALTER TABLE holdfast.epochs RENAME "fork_lsn" TO divergence_lsn',
-    ),
     "function holdfast.request_checkpoint": (
         "to_regprocedure('holdfast.request_checkpoint()') IS NOT NULL",
         "CREATE FUNCTION holdfast.request_checkpoint() RETURNS void LANGUAGE sql SECURITY DEFINER "
@@ -117,17 +112,6 @@ HAS_PRIVILEGES_QUERY: Final = f"SELECT NOT {_HAS_UNTRUSTED_OWNER} AND " + " AND 
 )
 """Query for whether the replication role has all privileges that a rewind needs."""
 
-_LOW_OIDS_QUERY = f"""
-SELECT name, (SELECT min(pubname::text) FROM pg_publication WHERE puballtables)
-  FROM unnest(%s::text[]) AS name WHERE to_regclass('holdfast.' || name)::oid < {FIRST_NORMAL_OID}
-"""
-_RECREATE_SQL = """
-LOCK TABLE holdfast.{name};
-CREATE TEMPORARY TABLE saved ON COMMIT DROP AS TABLE holdfast.{name};
-DROP TABLE holdfast.{name};
-CREATE TABLE holdfast.{name} ({columns}) USING heap;
-INSERT INTO holdfast.{name} TABLE pg_temp.saved
-"""
 EMPTY_COMMIT: Final = "SELECT pg_logical_emit_message(true, 'heartbeat.holdfast', '')"
 
 
@@ -165,22 +149,3 @@ async def restore_objects(session: SuperuserSession) -> list[str]:
             await session.fetch("; ".join(required[name][1] for name in missing))
         restored += missing
     return restored
-
-
-async def migrate_oids(session: SuperuserSession) -> list[str]:
-    """Recreate the tables that an earlier version created with system OIDs, keeping their rows.
-
-    Returns their descriptions. Raises PostgresError, also if a publication would begin to include the tables, which
-    would stop its subscribers.
-    """
-    migrated = []
-    for name, publication in await session.fetch(_LOW_OIDS_QUERY, (list(_TABLES),)):
-        if publication is not None:
-            raise PostgresError(
-                f'table holdfast.{name} must be recreated before pg_upgrade, but publication "{publication}" '
-                "(FOR ALL TABLES) would then include it"
-            )
-        recreate = _RECREATE_SQL.format(name=name, columns=_TABLES[name])
-        await session.fetch(f"{OWNERSHIP_CHECKS[name]}; {recreate}; {_PROBE_GRANTS}")
-        migrated.append(f"table holdfast.{name} (new OID)")
-    return migrated

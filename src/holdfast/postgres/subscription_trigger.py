@@ -38,14 +38,6 @@ COMMENT ON EVENT TRIGGER {TRIGGER_NAME} IS 'Keeps subscriptions from confirming 
 _DROP: Final = f"""
 DROP EVENT TRIGGER IF EXISTS {TRIGGER_NAME}; DROP FUNCTION IF EXISTS {_FUNCTION}; DROP SCHEMA IF EXISTS {TRIGGER_NAME}
 """
-_FORMER_FUNCTION: Final = f"pg_catalog.{TRIGGER_NAME}()"
-_FORMER_MEMBERS_QUERY: Final = f"""
-SELECT format('ALTER EXTENSION plpgsql DROP %s %s', type, identity)
-  FROM pg_depend JOIN pg_extension e ON (e.tableoid, e.oid) = (refclassid, refobjid),
-       pg_identify_object(classid, objid, 0)
- WHERE extname = 'plpgsql' AND deptype = 'e' AND identity IN ('{TRIGGER_NAME}', '{_FORMER_FUNCTION}')
-"""
-"""Earlier versions made the trigger and its function members of that extension."""
 HAS_TRIGGER_QUERY: Final = f"""
 SELECT 1 FROM pg_event_trigger JOIN pg_proc p ON p.oid = evtfoid
  WHERE evtname = '{TRIGGER_NAME}' AND evtenabled = 'A' AND pronamespace::regnamespace::text = '{TRIGGER_NAME}'
@@ -60,5 +52,4 @@ SELECT datname FROM pg_database d WHERE datallowconn AND datconnlimit <> -2
 
 async def install_trigger(fetch: Fetch) -> None:
     """Create or replace the trigger in the current database, atomically. See `run_without_event_triggers`."""
-    releases = [statement for (statement,) in await fetch(_FORMER_MEMBERS_QUERY)]
-    await run_without_event_triggers(fetch, *releases, _DROP, f"DROP FUNCTION IF EXISTS {_FORMER_FUNCTION}", _CREATE)
+    await run_without_event_triggers(fetch, _DROP, _CREATE)

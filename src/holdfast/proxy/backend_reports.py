@@ -60,6 +60,6 @@ async def _send(session: aiohttp.ClientSession, routing: Routing, url: str, secr
         async with session.post(build_api_url(url, PROXY_BACKENDS_PATH), json=body, headers=headers) as response:
             await response.read()
             response.raise_for_status()
-    except (aiohttp.ClientError, OSError) as error:  # an agent of an earlier version lacks the route
+    except (aiohttp.ClientError, OSError) as error:
         log.debug("backends.not_reported", agent=url, reason=str(error) or "timeout")
     sent.repeat_at_s = time.monotonic() + BACKEND_REPORT_INTERVAL_S

@@ -61,13 +61,12 @@ def read_status(
 
 
 def _read_problem(vip: str, runtime_dir: Path, *, is_here: bool) -> str | None:
-    # A restart moves the address, so a service of an earlier version, which publishes nothing, can outlast an upgrade.
     try:
         state = json.loads((runtime_dir / _STATE_FILE).read_bytes())
     except PermissionError:
         return None
     except FileNotFoundError:
-        return None if os.path.exists(runtime_dir / "priority") else "holdfast-vip.service is not running"
+        return "holdfast-vip.service is not running"
     if state["address"] != vip:
         return f"holdfast-vip.service manages {state['address']}, but proxy.virtual_address is {vip}"
     if time.monotonic() - state["checked_at_s"] > _TIMEOUTS.state_max_age_s:

@@ -86,7 +86,7 @@ async def test_agent_is_not_restarted_if_the_installed_version_cannot_read_its_s
     original = file.read_text()
     file.write_text(json.dumps(json.loads(original) | {"format": 99}))
     try:
-        with pytest.raises(HoldfastError, match=r"would not start.*written by a newer version"):
+        with pytest.raises(HoldfastError, match=r"would not start.*Use the version that wrote it"):
             await restart_agents(cluster, print)
     finally:
         file.write_text(original)

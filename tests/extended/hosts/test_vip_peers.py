@@ -6,13 +6,12 @@ import asyncio
 import signal
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
-from ipaddress import IPv4Address
 
 import pytest
 import trustme
 
 from holdfast.deploy.provision.rendering import render_unit
-from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY, identify_router
+from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY
 from holdfast_lab.drill.hosts.bed import open_bed
 from holdfast_lab.drill.hosts.host import Host
 from tests.extended.hosts import test_vip
@@ -21,30 +20,11 @@ from tests.extended.hosts.test_vip import drop_multicast, wait_for
 pytestmark = test_vip.pytestmark
 
 VIP = "10.77.1.100"
-GROUP, ROUTER_ID = identify_router(IPv4Address(VIP))
 UNITS = {
     "holdfast-vip.service": render_unit("vip"),
     "echo.socket": "[Socket]\nListenStream=0.0.0.0:6432\nAccept=yes\n",
     "echo@.service": "[Service]\nExecStart=cat\nStandardInput=socket\n",
 }
-MULTICAST_CONFIG = f"""
-global_defs {{
-    vrrp_version 3
-    vrrp_mcast_group4 {GROUP}
-}}
-vrrp_instance holdfast {{
-    interface eth0
-    virtual_router_id {ROUTER_ID}
-    state BACKUP
-    nopreempt
-    advert_int 0.1
-    down_timer_adverts 8
-    virtual_ipaddress {{
-        {VIP}/32
-    }}
-}}
-"""
-"""The protocol of version 0.2.0."""
 
 
 @pytest.fixture
@@ -76,11 +56,6 @@ def configure(host: Host, listed: Sequence[Host]) -> None:
 async def start(host: Host, listed: Sequence[Host]) -> None:
     configure(host, listed)
     await asyncio.to_thread(host.run, "systemctl start holdfast-vip")
-
-
-def start_multicast(host: Host) -> None:
-    host.path("/etc/multicast.conf").write_text(MULTICAST_CONFIG)
-    host.run("systemd-run --unit=holdfast-multicast keepalived -Pnl --no-syslog --use-file=/etc/multicast.conf")
 
 
 async def wait_for_log(host: Host, text: str) -> None:
@@ -141,19 +116,3 @@ async def test_hosts_with_different_lists_have_one_holder_without_multicast(host
         holder.run("ip neighbor flush all")  # no unicast advertisement can leave the host any more
         await asyncio.sleep(3)  # longer than the lease
         assert "elements" in holder.run("nft list set netdev holdfast_vip lease")
-
-
-async def test_rolling_upgrade_from_multicast_has_one_holder(hosts: list[Host]) -> None:
-    first, second, third = hosts
-    start_multicast(first)
-    async with sole_holder(first, [second, third]):
-        await start(second, hosts)
-        await wait_for_log(second, "vip.priority_changed")
-        await asyncio.sleep(8)  # without a holder, it would claim the address in this time
-    first.run("systemctl stop holdfast-multicast")
-    async with sole_holder(second, [first, third]):
-        start_multicast(third)
-        await wait_for_log(third, "Entering BACKUP")
-        await start(first, hosts)
-        await wait_for(lambda: test_vip.read_priority(first) > 0)
-        await asyncio.sleep(2)  # longer than a takeover

@@ -35,13 +35,6 @@ INSERT = "INSERT INTO feed SELECT generate_series(1, 2000)"
 HAS_ALL_ROWS = "SELECT 1 FROM feed HAVING count(*) = 2000"
 SENDS_FEEDBACK = "SELECT 1 WHERE current_setting('wal_receiver_status_interval') <> '0'"
 WAITING_WORKER = "SELECT pid FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) WHERE wait_event = 'SyncRep'"
-FORMER_TRIGGER = """
-CREATE FUNCTION pg_catalog.holdfast_subscriptions() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
-CREATE EVENT TRIGGER holdfast_subscriptions ON ddl_command_end EXECUTE FUNCTION holdfast_subscriptions();
-ALTER EVENT TRIGGER holdfast_subscriptions ENABLE ALWAYS;
-ALTER EXTENSION plpgsql ADD FUNCTION holdfast_subscriptions();
-ALTER EXTENSION plpgsql ADD EVENT TRIGGER holdfast_subscriptions
-"""
 FAILING_TRIGGER = """
 CREATE FUNCTION fail() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''fired''; END';
 CREATE EVENT TRIGGER fail ON ddl_command_start EXECUTE FUNCTION fail();
@@ -304,13 +297,11 @@ async def test_subscription_that_cannot_be_changed_suspends_feedback_and_delays_
 
 
 @pytest.mark.extended
-async def test_trigger_replaces_the_hidden_one_and_survives_dump_and_restore(lab: Lab) -> None:
+async def test_trigger_survives_dump_and_restore(lab: Lab) -> None:
     server = await lab.primary("a")
-    await lab.execute("a", FORMER_TRIGGER)
     await lab.execute("a", "CREATE DATABASE closed ALLOW_CONNECTIONS false")
     await lab.execute("a", "CREATE DATABASE app")
     assert await apply_trigger(server, "closed") == ["app", "postgres"]
-    assert await lab.execute("a", "SELECT to_regproc('holdfast_subscriptions')") == [(None,)]
 
     def run(program: str, database: str, option: str, data: bytes = b"") -> bytes:
         conninfo = make_conninfo(server.instance.build_superuser_conninfo(), dbname=database)

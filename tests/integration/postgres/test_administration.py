@@ -12,19 +12,14 @@ import pytest
 
 from holdfast.agent.probes import SqlProbe
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, NodeRecord, NodeState
-from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.postgres import bootstrap
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.epochs import read_epoch_starts
-from holdfast.postgres.programs import run_program
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import build_placeholder, format_history_name
 from holdfast.system.files import make_directory
-from tests.support.installations import oldest_and_newest, readable
-from tests.support.ports import free_port
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
@@ -177,56 +172,10 @@ async def test_primary_at_the_barrier_recreates_dropped_slots(lab: Lab) -> None:
     assert ("holdfast_b",) in await lab.execute("a", "SELECT slot_name FROM pg_replication_slots")
 
 
-async def test_epochs_column_of_earlier_version_is_renamed_and_keeps_its_rows(lab: Lab) -> None:
-    primary = await lab.primary("a")
-    rows = await lab.execute("a", "SELECT divergence_lsn FROM holdfast.epochs")
-    await lab.execute("a", 'ALTER TABLE holdfast.epochs RENAME divergence_lsn TO "fork_lsn"')
-    assert await primary.repairs.restore_objects() == ["column holdfast.epochs.divergence_lsn"]
-    assert await lab.execute("a", "SELECT divergence_lsn FROM holdfast.epochs") == rows != []
-
-
 async def test_new_cluster_has_no_objects_with_system_oids(lab: Lab) -> None:
     await lab.primary("a")
     query = "SELECT min(oid) >= 16384 FROM pg_class WHERE relnamespace = 'holdfast'::regnamespace"
     assert await lab.execute("a", query) == [(True,)]
-
-
-@pytest.mark.parametrize("installation", oldest_and_newest()[:1], indirect=True, ids=["oldest"], scope="session")
-@pytest.mark.extended
-async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(bootstrap, "_skip_system_oids", lambda instance: asyncio.sleep(0))
-    monkeypatch.setattr(lab, "_template", None)
-    primary = await lab.primary("a")
-    # Versions that assigned system OIDs did not install this extension, so an operator's copy has normal OIDs.
-    await lab.execute("a", "DROP EXTENSION pg_stat_statements; CREATE EXTENSION pg_stat_statements")
-    rows = await lab.execute("a", "TABLE holdfast.epochs")
-    await lab.execute("a", "CREATE PUBLICATION everything FOR ALL TABLES")
-    with pytest.raises(PostgresError, match='publication "everything"'):
-        await primary.repairs.restore_objects()
-    await lab.execute("a", "DROP PUBLICATION everything")
-    assert len(await primary.repairs.restore_objects()) == 2
-    assert await primary.repairs.restore_objects() == []
-    ((collate, ctype),) = await lab.execute("a", "SELECT DISTINCT datcollate, datctype FROM pg_database")
-    locale = (f"--lc-collate={collate}", f"--lc-ctype={ctype}")
-    await primary.stop("fast", 60_000)
-    newest, user, work = readable(oldest_and_newest()[-1]), primary.instance.user, lab.root / "new"
-    make_directory(work, user)
-    (lab.data_dir("a") / "pg_hba.conf").write_text("local all all trust\n")
-    old, new, port = lab.data_dir("a"), lab.data_dir("new"), free_port()
-    segment_mib = lab.settings_of("a").wal_segment_mib
-    for command in (
-        ["initdb", "-N", "-D", new, *bootstrap._INITDB_OPTIONS, *locale, f"--wal-segsize={segment_mib}"],
-        ["pg_upgrade", "-U", "postgres", "-b", lab.installation.bin_dir, "-d", old, "-D", new, "-p", port, "-P", port],
-    ):
-        outcome = await run_program(newest, list(map(str, command)), user, working_dir=work)
-        assert outcome.status == 0, outcome.combined_output
-    lab.installation = newest
-    upgraded = lab.server("new")
-    await upgraded.start(standby=False)
-    await lab.until(upgraded, lambda view: view.status is ServerStatus.PRIMARY)
-    assert await lab.execute("new", "TABLE holdfast.epochs") == rows
 
 
 @pytest.mark.extended

@@ -17,6 +17,7 @@ from unittest import mock
 import pytest
 
 from holdfast import __version__
+from holdfast.core.config.policy import Policy
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import PROXY_NAME, ClusterLayout, remove_cluster
 from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
@@ -27,6 +28,8 @@ from tests.support.ports import next_window
 from tests.support.project_files import ROOT
 
 PREVIOUS_REF = "HOLDFAST_PREVIOUS_REF"
+FIRST_RELEASE = "2a10ae5ab8980306290d72aaa592a5796e931957"
+"""The commit of version 0.3.0, from which upgrades start."""
 
 # A daemon runs the sources that a link beside its configuration file names, and any other process those of its parent.
 _SITE_CUSTOMIZE = """
@@ -74,14 +77,14 @@ def _git(*arguments: str) -> bytes:
 
 
 def find_previous_ref() -> str:
-    """Return the ref in the environment, or the last release, or else the commit before the formats were recorded."""
+    """Return the ref in the environment, or the last release tag, or else `FIRST_RELEASE`."""
     if not (ROOT / ".git").exists() or _git("rev-parse", "--is-shallow-repository").strip() == b"true":
         pytest.skip("needs the history of the repository")
     if ref := os.environ.get(PREVIOUS_REF):
         return ref
     if tags := _git("tag", "--list", "v[0-9]*", "--merged=HEAD", "--no-contains=HEAD", "--sort=-v:refname").split():
         return tags[0].decode()
-    return _git("log", "-1", "--format=%H^", "--", "tests/lint/released_formats.json").decode().strip()
+    return FIRST_RELEASE
 
 
 def export_previous(directory: Path, *paths: str) -> None:
@@ -96,17 +99,19 @@ def export_previous(directory: Path, *paths: str) -> None:
 
 def extract_previous(directory: Path) -> Release:
     export_previous(directory, "src", "lab/src")
-    for path in directory.rglob("sandbox/servers.py"):
-        # Development versions started local daemons by aliases, with which they could not re-execute this version.
-        path.write_text(re.sub(r'(_build_command\()("agent"|"witness"|"proxy")', r'\1"run", \2', path.read_text()))
+    return _set_version(directory / "src", choose_previous_version(directory))
+
+
+def choose_previous_version(directory: Path) -> str:
+    """Return the version of the exported sources, or a lower one if it could not be told from this version."""
     (version,) = re.findall(r'__version__ = "(.+)"', (directory / "src/holdfast/__init__.py").read_text())
-    return _set_version(directory / "src", "0.0.0" if version == __version__ else version)
+    return "0.0.0" if version == __version__ else str(version)
 
 
 def build_next(directory: Path) -> Release:
     """Return a copy of this version whose policy has gained ``future_limit``."""
     sources = shutil.copytree(CURRENT.sources, directory / "src", ignore=shutil.ignore_patterns("*.so"))
-    policy = sources / "holdfast/core/config/policy.py"
+    policy = sources / Path(*Policy.__module__.split(".")).with_suffix(".py")
     field = '    future_limit: Annotated[int, AddedIn("999.0.0")] = 0\n'
     text = policy.read_text().replace("    paused: bool", f"{field}    paused: bool")
     policy.write_text(text.replace("compatibility import ", "compatibility import AddedIn, "))

@@ -38,7 +38,7 @@ def edit(path: Path, old: str, new: str) -> None:
 
 
 def remove_records(directory: Path) -> None:
-    """Remove the files that release 0.2.0 did not write."""
+    """Remove the records of the generated files and of the cluster's creation."""
     for path in (directory / "generated.json", *directory.glob("hosts/*/*.json")):
         path.unlink()
     inventory = json.loads((directory / "inventory.json").read_text())

@@ -10,7 +10,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast import __version__
 from holdfast.agent.action_executor import ActionExecutor
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.feature_hooks import NO_FEATURES, FeatureHooks
@@ -22,7 +21,6 @@ from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, ClientBackend
 from holdfast.core.model.rehearsal import RehearsalFailure
-from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
@@ -301,12 +299,3 @@ async def test_loss_that_arises_during_the_drain_aborts_the_switchover_unless_ac
     )
     expected = a.StartPostgres(standby=False) if is_aborted else a.OpenSwitchoverEpoch(N2)
     assert await decide_after_shutdown(control) == (expected,)
-
-
-@pytest.mark.parametrize("version", ["0.2.0", __version__])
-async def test_drain_options_are_stored_only_if_every_agent_can_read_them(dcs: MemoryDcs, version: str) -> None:
-    other = replace(peer(N2, version=version), last_poll_succeeded=True)
-    control = stale_control(dcs, "n1", leading(peers={"n2": other, "n3": other}))
-    plan = PlannedSwitchover(None, 1, drain=UNCONDITIONAL_DRAIN)
-    for ok, message in (await control.set_policy({"drain_timeout_s": 5}), await control.schedule_switchover(plan)):
-        assert ok == (version != "0.2.0"), message

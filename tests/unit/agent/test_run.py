@@ -102,7 +102,7 @@ async def test_state_in_previous_format_stops_agent_and_changes_no_file(open_pat
         (open_path / name).parent.mkdir(exist_ok=True)
         (open_path / name).write_text(text)
     dcs = MemoryDcs("main")
-    with pytest.raises(ConfigurationError, match=r"has state format 1.*No files were changed.*pg_dumpall"):
+    with pytest.raises(ConfigurationError, match=r"has state format 1.*No files were changed"):
         await run_node(build_settings(open_path, bin_dir=programs), dcs, bootstrap=True)
     paths = [path for directory in ("state", "data") for path in (open_path / directory).iterdir()]
     assert {str(path.relative_to(open_path)): path.read_text() for path in paths} == files

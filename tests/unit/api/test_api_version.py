@@ -103,7 +103,10 @@ async def test_read_only_token_is_told_the_needed_right(api: AgentApi, port: int
 
 @pytest.mark.parametrize(
     ("headers", "expected"),
-    [({"Holdfast-Version": "9.0", "Holdfast-API-Version": "2"}, "Holdfast 9.0 with API version 2"), ({}, "earlier")],
+    [
+        ({"Holdfast-Version": "9.0", "Holdfast-API-Version": "2"}, "Holdfast 9.0 with API version 2"),
+        ({}, "not Holdfast"),
+    ],
 )
 async def test_other_api_version_is_refused(headers: dict[str, str], expected: str) -> None:
     async def refuse(request: web.BaseRequest) -> web.Response:

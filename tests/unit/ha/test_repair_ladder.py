@@ -112,7 +112,7 @@ def test_damaged_primary_is_not_cloned() -> None:
     assert node.run(DISCONNECTED, NO_STREAM) is None
 
 
-def test_primary_of_an_earlier_version_does_not_prevent_repairs() -> None:
+def test_primary_without_a_repair_report_does_not_prevent_repairs() -> None:
     node = Standby()
     node.primary = None
     assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.RESTART

@@ -132,7 +132,7 @@ def test_newest_interval_of_an_idle_standby_is_incomplete_without_the_primary() 
     assert report.lacks_node == (False, True)
 
 
-def test_copy_made_by_an_earlier_version_does_not_replace_the_original() -> None:
+def test_copy_with_fewer_details_does_not_replace_the_original() -> None:
     copy = ActivityInterval("n1", 0, 10, {"CPU": 10})
     original = ActivityInterval("n1", 0, 10, {"CPU": 10}, clients_s={"user": {"app": 10}}, lag_bytes={"n2": 7})
     report = build_report([copy, original, copy], ["n1"], range(0, 10, 10), 100)

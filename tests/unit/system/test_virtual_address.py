@@ -20,8 +20,7 @@ def test_managed_address_has_a_problem_until_the_service_proves_otherwise(
     assert read_status(None, config, runtime) is None
     assert "is not running" in str(read_status("127.0.0.1", config, runtime))
     runtime.mkdir()
-    (runtime / "priority").touch()  # an earlier version
-    assert read_status("127.0.0.1", config, runtime) == working
+    assert "is not running" in str(read_status("127.0.0.1", config, runtime))
     write_state(IPv4Address("127.0.0.1"), None, runtime)
     assert read_status("127.0.0.1", config, runtime) == working
     assert "manages 127.0.0.1" in str(read_status("127.0.0.2", config, runtime))

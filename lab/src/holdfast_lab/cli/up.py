@@ -107,15 +107,8 @@ async def _stop(root: Path, steps: StepPrinter) -> bool:
 async def _stop_one(layout: ClusterLayout, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
     from holdfast_lab.sandbox.cluster import LocalCluster
-    from holdfast_lab.sandbox.layout import OutdatedDirectoryError
-    from holdfast_lab.sandbox.supervisor import stop_processes
-    from holdfast_lab.sandbox.supervisor_plan import RunFiles
 
-    try:
-        cluster = LocalCluster(layout, layout.load())
-    except OutdatedDirectoryError:
-        steps("stopping a cluster that was created by an earlier version of Holdfast")
-        return await stop_processes(RunFiles(layout.run_dir))
+    cluster = LocalCluster(layout, layout.load())
     try:
         if cluster.read_supervisor_state().supervisor is not None:
             if problem := await _archive_before_shutdown(cluster):

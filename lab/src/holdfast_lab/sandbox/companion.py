@@ -40,7 +40,7 @@ def create_companion(source: LocalCluster, layout: ClusterLayout, file: ClusterF
     with claim_directory(layout):
         file = replace(file, socket_root=None, complete=True)  # no bootstrap
         file = make_directories(layout, file, prerequisites.get_owner_ids(file.os_user))
-        for path in (*map(source.layout.secret_file, SECRETS), source.layout.users_file):
+        for path in map(source.layout.secret_file, SECRETS):
             if path.exists():
                 write_durably(layout.secrets / path.name, path.read_bytes(), None)
         if source.layout.ca_dir.exists():

@@ -140,10 +140,6 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile) -> ProxySetti
     overrides: dict[str, Any] = {}
     if file.pool_mode != "session":
         overrides["pool_mode"] = file.pool_mode
-    if layout.users_file.exists():  # created by an earlier version
-        overrides["users_file"] = layout.users_file
-    else:
-        overrides["auth_token_file"] = layout.secret_file("auth-token")
     token = "read-token" if layout.secret_file("read-token").exists() else "api-token"  # the read token is optional
     return ProxySettings(
         cluster=ClusterSettings(name=file.cluster, nodes=file.nodes),
@@ -152,6 +148,7 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile) -> ProxySetti
             read_port=file.ports.read,
             api_port=file.ports.proxy_api,
             agent_token_file=layout.secret_file(token),
+            auth_token_file=layout.secret_file("auth-token"),
             admin_users=("postgres",),
             upgrade_config_file=layout.upgrade_target.proxy_config(),
             **overrides,

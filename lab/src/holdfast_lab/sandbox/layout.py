@@ -63,10 +63,6 @@ OPERATOR_NAME = "operator"
 LOOPBACK = "127.0.0.1"
 
 
-class OutdatedDirectoryError(ConfigurationError):
-    """A sandbox directory was created by an earlier, incompatible version of Holdfast."""
-
-
 @dataclass(frozen=True, slots=True)
 class NodePorts:
     """The ports of a node's PostgreSQL server and agent."""
@@ -142,8 +138,7 @@ class ClusterFile:
             raw = json.loads(text)
             if isinstance(raw, dict):
                 _check_format(raw.get("format"), origin)
-                raw.pop("addresses", None)  # written by an earlier version
-            file = _CLUSTER_FILE.validate_json(json.dumps(raw))
+            file = _CLUSTER_FILE.validate_json(text)
         except json.JSONDecodeError as error:
             raise ConfigurationError(f"{origin} is not JSON ({error}): {_REPAIR_HINT}") from error
         except ValidationError as error:
@@ -181,12 +176,6 @@ def _check_format(version: object, origin: Path) -> None:
     if version in (FORMAT_VERSION, None):
         return
     message = f"{origin}: the directory has format {version}, but this version of Holdfast requires {FORMAT_VERSION}"
-    if isinstance(version, int) and version < FORMAT_VERSION:
-        raise OutdatedDirectoryError(
-            f"{message}. Nothing was changed. To keep the data, export it with pg_dump while the cluster runs under "
-            f"the version that created it. Then stop it with `holdfast down --dir {origin.parent}`, and create a new "
-            "cluster with another --dir"
-        )
     raise ConfigurationError(f"{message}: use the version that created it, or another --dir")
 
 
@@ -243,10 +232,6 @@ class ClusterLayout:
     @property
     def secrets(self) -> Path:
         return self.root / "secrets"
-
-    @property
-    def users_file(self) -> Path:
-        return self.secrets / "users"
 
     @property
     def restore_marker(self) -> Path:

@@ -274,10 +274,7 @@ class Supervisor:
 
 
 async def stop_processes(files: RunFiles) -> bool:
-    """Stop a directory's supervisor and any process that a killed supervisor left. Return whether anything ran.
-
-    Only the supervisor's own files are read, so this also works for a directory in an older format.
-    """
+    """Stop a directory's supervisor and any process that a killed supervisor left. Return whether anything ran."""
     state = SupervisorState.load(files.state)
     supervised = state.is_alive
     if supervised and state.supervisor is not None:

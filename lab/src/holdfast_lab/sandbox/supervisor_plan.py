@@ -57,8 +57,6 @@ class SupervisorPlan:
     @classmethod
     def load(cls, path: Path) -> SupervisorPlan:
         raw = json.loads(path.read_text())
-        for process in raw["processes"]:
-            process.pop("hidden_environment", None)  # directory format 1, which `holdfast down` must still stop
         specs = tuple(
             ProcessSpec(**{**p, "command": tuple(p["command"]), "extra": tuple(p["extra"])})
             for p in raw.pop("processes")

@@ -9,7 +9,6 @@ from holdfast.postgres.installation import Installation
 from holdfast.system.files import write_durably
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.companion import create_companion, derive_file
-from holdfast_lab.sandbox.configs import write_configs
 from holdfast_lab.sandbox.layout import ClusterLayout, ServerProgram
 
 
@@ -21,9 +20,7 @@ def create_target(source: LocalCluster, installation: Installation) -> LocalClus
         postgresql=ServerProgram(version, installation.source, str(installation.bin_dir)),
         parameters={},  # they become cluster-wide, except those that the new version lacks
     )
-    target = create_companion(source, source.layout.upgrade_target, file)
-    write_configs(source.layout, source.file)  # an earlier version did not set proxy.upgrade_config_file
-    return target
+    return create_companion(source, source.layout.upgrade_target, file)
 
 
 def retire(source: LocalCluster) -> None:

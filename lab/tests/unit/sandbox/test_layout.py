@@ -61,7 +61,6 @@ def test_secrets_are_random_and_private(place: Path) -> None:
         assert len(layout.read_secret(name)) >= 24
         assert layout.read_secret(name) != other.read_secret(name)
     assert stat.S_IMODE(layout.secrets.stat().st_mode) == 0o700
-    assert not layout.users_file.exists()
 
 
 def test_allocated_ports_are_distinct() -> None:

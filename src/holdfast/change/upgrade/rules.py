@@ -55,7 +55,7 @@ def check_database(database: DatabaseFacts, *, allow_materialized_views: bool) -
     """Yield the objects that pg_upgrade cannot handle, or that the application could not maintain."""
     for name in database.low_oid_tables:
         problem = f"table {name} in database {database.name} has an OID that makes pg_upgrade fail"
-        yield Refusal(problem, "the agent recreates it unless a FOR ALL TABLES publication exists there")
+        yield Refusal(problem, "drop it. In database postgres, the agent creates it again")
     for name in () if allow_materialized_views else database.materialized_views:
         problem = f"materialized view {name} in database {database.name} cannot be refreshed during the upgrade"
         yield Refusal(problem, "drop it, or suspend its refreshes and give --allow-materialized-views")

@@ -8,7 +8,6 @@ from typing import Annotated, Final
 
 from pydantic import StringConstraints
 
-from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import Lsn, WalPosition
 
@@ -28,9 +27,9 @@ class SlotMarker(JsonRecord):
     """Epoch in which ``is_ready`` was determined."""
     is_ready: bool
     """True if the slot may be offered to its consumer when this server is promoted."""
-    is_unprotected: Annotated[bool, AddedIn("0.3.0")] = False
+    is_unprotected: bool = False
     """True if the last consumer could receive commits that no standby had."""
-    is_unrecorded: Annotated[bool, AddedIn("0.3.0")] = False
+    is_unrecorded: bool = False
     """True until the primary has stored the slot in the `SlotRegistry`."""
 
 

@@ -13,7 +13,7 @@ from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
+from holdfast.core.model.compatibility import omit_unused_fields
 from holdfast.core.model.drain import MAX_DRAIN_TIMEOUT_S
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.first_response import IncidentKind
@@ -22,7 +22,6 @@ from holdfast.core.model.quarantine import FINGERPRINT_DIGITS
 
 POLICY_FORMAT = 2
 DEFAULT_MAX_FAILOVER_LAG_BYTES = 1024 * 1024
-DEFAULT_AVAILABILITY_PERCENT = 99.9
 MAX_OBJECTIVE_WINDOW_DAYS = 90
 LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000)
 """The bounds of the proxy's latency histogram that are whole milliseconds."""
@@ -30,7 +29,7 @@ LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_0
 MAX_BACKUP_RETENTION_DAYS = 36_500
 
 _NO_REPLAY = ("none",)
-"""No role can have this name, so version 0.2.0, which rejects `off`, also replays nothing."""
+"""The stored form of `off`. No role can have this name."""
 
 
 class Durability(StrEnum):
@@ -109,7 +108,7 @@ class Policy(validation.DynamicSettings):
     """Start a failover automatically, or only after `holdfast failover approve`."""
     paused: bool = False
     """Maintenance mode: agents do not start, stop, promote or rejoin servers."""
-    drain_timeout_s: Annotated[int, AddedIn("0.3.0")] = Field(8, ge=1, le=MAX_DRAIN_TIMEOUT_S)
+    drain_timeout_s: int = Field(8, ge=1, le=MAX_DRAIN_TIMEOUT_S)
     """Longest time for which a switchover, a restart or a cutover holds new transactions while the open ones finish."""
     nodes: dict[NodeName, NodeTags] = Field({})
     """Per-node policy, by node name."""
@@ -127,13 +126,11 @@ class Policy(validation.DynamicSettings):
     """Percentage of the baseline concurrency admitted right after a promotion. 100 disables the ramp."""
     ramp_window_s: int = Field(60, ge=1, le=3600)
     """Time in which the ramp reaches 100 %, unless the new primary regains its usual latency earlier."""
-    ramp_min_duration_s: Annotated[int, AddedIn("0.3.0")] = Field(0, ge=0, le=86_400)
+    ramp_min_duration_s: int = Field(0, ge=0, le=86_400)
     """Shortest time in which the ramp reaches 100 % after a failover, however healthy the new primary is."""
-    shed_min_duration_s: Annotated[int, AddedIn("0.3.0")] = Field(0, ge=0, le=86_400)
+    shed_min_duration_s: int = Field(0, ge=0, le=86_400)
     """Time after a failover for which the read-write port rejects the work of `shed_classes`."""
-    shed_classes: Annotated[tuple[traffic_classes.ClassName, ...], AddedIn("0.3.0")] = Field(
-        ("background",), max_length=64
-    )
+    shed_classes: tuple[traffic_classes.ClassName, ...] = Field(("background",), max_length=64)
     """Traffic classes whose work is not essential."""
     breaker_failure_threshold: int = Field(5, ge=0, le=1000)
     """Consecutive failed connections that open a server's circuit breaker. 0 disables it."""
@@ -171,7 +168,7 @@ class Policy(validation.DynamicSettings):
     """Recovery time objective for a restore from backups, if it differs from `objective_rto_ms`."""
     objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
     """Recovery point objective. 0 means that no acknowledged commit may be lost."""
-    objective_availability_percent: float = Field(DEFAULT_AVAILABILITY_PERCENT, ge=0, lt=100)
+    objective_availability_percent: float = Field(99.9, ge=0, lt=100)
     """Percentage of requests that must not fail through the fault of the service. The rest is the error budget."""
     objective_latency_ms: int = 500
     """Time within which a request counts as fast: 1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10000 or 30000."""
@@ -359,12 +356,6 @@ class Policy(validation.DynamicSettings):
         if not isinstance(names, list | tuple) or not all(name in list(IncidentKind) for name in names):
             raise ValueError(f"should be a list of {', '.join(IncidentKind)}")
         return tuple(kind for kind in IncidentKind if kind in names)
-
-    @field_validator("objective_availability_percent", mode="before")
-    @classmethod
-    def _replace_unset_availability(cls, value: object) -> object:
-        """Accept the null that earlier versions stored."""
-        return DEFAULT_AVAILABILITY_PERCENT if value is None else value
 
     @field_validator("objective_latency_ms")
     @classmethod

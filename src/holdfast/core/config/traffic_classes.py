@@ -9,7 +9,6 @@ from typing import Annotated, Any, Final
 from pydantic import Field, StringConstraints
 
 from holdfast.core.config.validation import CLASS_NAME_PATTERN, DynamicSettings
-from holdfast.core.model.compatibility import AddedIn
 
 ClassName = Annotated[str, StringConstraints(pattern=CLASS_NAME_PATTERN)]
 
@@ -52,7 +51,7 @@ class TrafficClass(DynamicSettings):
     """Time for which a session's locks may block other sessions."""
     quota_scope: QuotaScope = QuotaScope.CLASS
     """Apply the quotas to the whole class, to each user or to each database."""
-    prefer_standbys: Annotated[bool, AddedIn("0.3.0")] = False
+    prefer_standbys: bool = False
     """Send the read-only statements and transactions of new sessions to a standby that has replayed all earlier
     commits. With `route=auto`, it needs only the session's own."""
     users: tuple[str, ...] = ()

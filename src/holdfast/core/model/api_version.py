@@ -35,9 +35,7 @@ def describe_version_mismatch(base_url: str, status: int, headers: Mapping[str, 
     if status != 404 or served == str(API_VERSION):
         return None
     theirs = (
-        "is an earlier version of Holdfast or another program"
-        if served is None
-        else f"is Holdfast {headers.get(RELEASE_HEADER)} with API version {served}"
+        "is not Holdfast" if served is None else f"is Holdfast {headers.get(RELEASE_HEADER)} with API version {served}"
     )
     return (
         f"incompatible versions: the server at {base_url} {theirs}, but this is Holdfast {__version__} with API "

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator
 
-from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
+from holdfast.core.model.compatibility import omit_unused_fields
 from holdfast.core.model.json_record import JsonRecord, StrictRecord, check_format, get_adapter
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
@@ -245,7 +245,7 @@ class ClusterState(StrictRecord):
 
     The committed leader needs no standby meanwhile.
     """
-    upgrade: Annotated[MajorUpgrade | None, AddedIn("0.3.0")] = None
+    upgrade: MajorUpgrade | None = None
 
     def __post_init__(self) -> None:
         if (self.phase is EpochPhase.PROMOTING) != (self.candidate is not None):
@@ -467,7 +467,10 @@ class ClusterState(StrictRecord):
 
     def to_json(self) -> bytes:
         """Serialize the state, omitting the fields that are usually empty when they are."""
-        optional = ("failed_candidates", "deposed_leaders", "node_change", "region", "forced_epoch", "may_serve_alone")
+        optional = (
+            "failed_candidates", "deposed_leaders", "node_change", "region", "forced_epoch", "may_serve_alone",
+            "upgrade",
+        )  # fmt: skip
         exclude = {name for name in optional if not getattr(self, name)}
         return omit_unused_fields(self, get_adapter(ClusterState).dump_json(self, exclude=exclude))
 
@@ -495,7 +498,7 @@ class ElectionParticipant(StrictRecord):
     receive_idle_ms: int = 0
     is_wal_verified: bool = True
     """False if the member may have confirmed WAL beyond ``position``, before its disk went back in time."""
-    ready_slots: Annotated[int, AddedIn("0.2.0")] = 0
+    ready_slots: int = 0
     """The number of logical slots that would survive the member's promotion."""
 
 

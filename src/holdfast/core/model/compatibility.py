@@ -33,7 +33,7 @@ class _Field(NamedTuple):
 
 
 def parse_release(text: str) -> tuple[int, ...]:
-    """Return the numbers of a version such as ``0.2.0`` or ``0.2.0+site1``. Other text sorts before every release."""
+    """Return the numbers of a version such as ``0.3.0`` or ``0.3.0+site1``. Other text sorts before every release."""
     match = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", text)
     return () if match is None else tuple(map(int, match.groups()))
 

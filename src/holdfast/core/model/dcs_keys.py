@@ -7,7 +7,7 @@ PROXY_SOURCE_PREFIX = "proxy "
 
 
 class DcsKeys:
-    """Keys of one cluster. Keys with durable values keep their format 1 names, so that old values are found."""
+    """Keys of one cluster."""
 
     def __init__(self, cluster: str) -> None:
         self.prefix = f"/holdfast/{cluster}/"

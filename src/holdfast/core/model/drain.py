@@ -42,7 +42,7 @@ class DrainOptions(StrictRecord):
             raise ConfigurationError(f'"drain" must be JSON such as {{"wait_timeout_s": 600}}: {error}') from None
 
     def to_body(self) -> dict[str, Any]:
-        """Return the fields of a request. The defaults need none, so that an older agent accepts them."""
+        """Return the fields of a request. The defaults need none."""
         return {} if self == DEFAULT_DRAIN else {"drain": json.loads(self.to_json())}
 
     def describe_wait(self) -> str:

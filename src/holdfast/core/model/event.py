@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
 
-from pydantic import JsonValue, ValidationError
+from pydantic import JsonValue
 
 from holdfast.core.model.errors import StoredStateError
-from holdfast.core.model.json_record import JsonRecord, get_adapter
-
-_FORMAT_1_NAMES: Final = {"stamp": "timestamp", "count": "counter"}
-"""Current field names by those of format 1. Stored events are never rewritten."""
+from holdfast.core.model.json_record import JsonRecord
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -64,22 +58,3 @@ class Event(JsonRecord):
     def time_ms(self) -> float:
         """Unix milliseconds on the hybrid logical clock."""
         return self.at_ms if self.timestamp is None else self.timestamp.ms
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> Event:
-        """Parse an event of format 1 or 2; raise `StoredStateError` if it is malformed."""
-        event = super(Event, cls).from_json(raw)  # slots=True breaks super() without arguments
-        if event.timestamp is not None:
-            return event
-        try:
-            renamed: Event = get_adapter(Event).validate_python(_rename(json.loads(raw), _FORMAT_1_NAMES))
-        except ValidationError as error:
-            raise StoredStateError(f"the event cannot be read: {error.errors()[0]['msg']}") from error
-        return renamed
-
-
-def _rename(fields: Mapping[str, JsonValue], names: Mapping[str, str]) -> dict[str, JsonValue]:
-    return {
-        names.get(name, name): _rename(value, names) if isinstance(value, dict) and name != "detail" else value
-        for name, value in fields.items()
-    }

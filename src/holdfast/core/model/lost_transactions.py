@@ -89,7 +89,7 @@ class SalvageResult:
     incomplete_rows: int = 0
     """Number of ``rows`` that lack an image."""
     changes: str | None = None
-    """Name of the `CHANGES_FILE`; None if none was written, as by version 0.2."""
+    """Name of the `CHANGES_FILE`; None if none was written."""
     sizes_bytes: Mapping[str, int] = field(default_factory=dict)
     """Size of each file, by which a reader detects truncation."""
     encrypted_to: tuple[str, ...] = ()

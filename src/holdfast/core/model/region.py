@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated, Final
+from typing import Final
 
 from holdfast.core.model.cluster_state import (
     NO_INCARNATION,
@@ -18,7 +18,6 @@ from holdfast.core.model.cluster_state import (
     NodeRecord,
     Region,
 )
-from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
@@ -125,7 +124,7 @@ class RegionRequest(StrictRecord):
     """For ``switchover``, the existing logical slots may be lost."""
     skip_archive: bool = False
     """For ``promote``, the agent does not wait for the other region's archive. WAL that is only there is lost."""
-    drain: Annotated[DrainOptions, AddedIn("0.3.0")] = DEFAULT_DRAIN
+    drain: DrainOptions = DEFAULT_DRAIN
     """For ``switchover``, the treatment of running work."""
 
 

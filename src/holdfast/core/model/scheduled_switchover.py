@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated
 
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
-from holdfast.core.model.json_record import StrictRecord, get_adapter
+from holdfast.core.model.json_record import StrictRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +19,4 @@ class PlannedSwitchover(StrictRecord):
     """The contents of unlogged tables may be lost."""
     lose_slots: bool = False
     """The logical slots that are not ready on the target may be lost."""
-    drain: Annotated[DrainOptions, AddedIn("0.3.0")] = DEFAULT_DRAIN
-
-    def to_json(self) -> bytes:
-        """Omit the defaults, so that agents that predate a field can read the record."""
-        return get_adapter(type(self)).dump_json(self, exclude_defaults=True)
+    drain: DrainOptions = DEFAULT_DRAIN

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated
 
 from holdfast.core.model.cluster_state import Member, NodeRecord
-from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 RESTART_REQUESTED = "the operator has requested a restart"
@@ -43,7 +41,7 @@ class Upstream:
     """True if it is in the other region."""
     ip_address: str | None = None
     """The address to use instead of resolving ``host``."""
-    known_addresses: Annotated[tuple[str, ...], AddedIn("0.3.0")] = ()
+    known_addresses: tuple[str, ...] = ()
     """The addresses that DNS last gave for ``host``. Unlike ``ip_address``, they do not identify the server."""
 
     @classmethod

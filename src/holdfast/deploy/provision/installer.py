@@ -418,7 +418,7 @@ class Installer:
 
     def _check_data(self, *, bootstrap: bool) -> None:
         data_dir = self._volume / "data"
-        # Release 0.2.0 kept no records, but no two clusters have the same password.
+        # The configuration also identifies the cluster, because no two clusters have the same password.
         is_known = os.path.lexists(self._records / MANIFEST) or os.path.lexists(self._locate("config/etcd-proxy"))
         has_own_data = "agent" in self._services and not self._manifest["is_adopted"]
         directories = [data_dir] if has_own_data else []

@@ -383,7 +383,7 @@ class _Planner:
         self._files[name] = self._files[name].replace(line, f"\nhba = {others.pop()}\n")
 
     def _find_former_files(self, host: Host, *, runs_etcd: bool) -> dict[str, str]:
-        """Return a host's files as they were generated. In release 0.2.0, they lack the hosts that were added later."""
+        """Return a host's files as they were generated. It may have missed the addition of the last hosts."""
 
         def count_missing_lines(files: dict[str, str]) -> int:
             stored = {name: self._before.get(f"hosts/{host.name}/{name}", text) for name, text in files.items()}

@@ -15,7 +15,6 @@ from holdfast.cluster.apply.types import DeclaredHooks, DeclaredHost, HostKind
 from holdfast.core.config.settings import BackupSettings, ClusterName, ZoneName
 from holdfast.core.config.validation import Section, format_validation_error
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.ha.dcs_members import count_members
 from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS
@@ -111,13 +110,13 @@ class Inventory(Section):
     """False if the cluster was created with proxy hosts."""
     vip: str | None = None
     """The virtual address of the proxies."""
-    has_vip_hook: Annotated[bool, AddedIn("0.3.0")] = False
-    creation: Annotated[Literal["unknown", "pending", "done"], AddedIn("0.3.0")] = "unknown"
+    has_vip_hook: bool = False
+    creation: Literal["unknown", "pending", "done"] = "unknown"
     """The record of the cluster's creation. A directory that was written from options begins without one."""
-    removed_hosts: Annotated[tuple[Host, ...], AddedIn("0.3.0")] = ()
+    removed_hosts: tuple[Host, ...] = ()
     """Their files are kept, so that a removal which the cluster refuses can be undone."""
-    certificate_validity_days: Annotated[int, AddedIn("0.3.0")] = CERTIFICATE_VALIDITY_DAYS
-    hooks: Annotated[DeclaredHooks, AddedIn("0.3.0")] = DeclaredHooks()
+    certificate_validity_days: int = CERTIFICATE_VALIDITY_DAYS
+    hooks: DeclaredHooks = DeclaredHooks()
     """Without the path of the script, of which the nodes' directories have copies."""
 
     @property

@@ -85,7 +85,7 @@ def render_keepalived(
     """Return keepalived.conf. keepalived adds the number in ``priority_file`` to its priority, and runs no script."""
     group, router_id = identify_router(vip)
     # The copy for the group need not arrive. Because it requires no ARP reply, it passes the filter and renews the
-    # lease even if all peers are down. It is also the only one that version 0.2.0 receives.
+    # lease even if all peers are down.
     destinations = "\n        ".join([*map(str, peers), group])
     return f"""\
 global_defs {{

@@ -30,7 +30,7 @@ from holdfast.deploy.vip.probes import PathProbes
 from holdfast.system import schedule
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.tasks import cancel_and_wait
-from holdfast.system.virtual_address import RUNTIME_DIR, has_address, write_state
+from holdfast.system.virtual_address import has_address, write_state
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
@@ -60,7 +60,6 @@ async def _find_interface(settings: VipSettings) -> rules.Interface:
 
 async def run_vip(read_settings: Callable[[], VipSettings]) -> None:
     """Run until cancelled, and then release the address. Raises `HoldfastError` if the service cannot start."""
-    RUNTIME_DIR.chmod(0o755)  # the unit of an earlier version excludes the proxy
     settings = read_settings()
     await check_host(settings)
     monitor = Monitor(settings, read_settings)

@@ -74,7 +74,7 @@ class HostFacts(JsonRecord):
     backup_repository: str | None = None
     second_repository: str | None = None
     disk_limits_bytes: tuple[int, int] | None = None
-    """The configured ``disk_full_bytes`` and ``disk_low_bytes``; None from an older agent."""
+    """The configured ``disk_full_bytes`` and ``disk_low_bytes``."""
 
 
 class TlsState(StrEnum):

@@ -139,7 +139,7 @@ def select_fullest(intervals: Iterable[ActivityInterval]) -> dict[tuple[str, int
 
     def rank(interval: ActivityInterval) -> tuple[int, ...]:
         missed_readings = 0 if interval.traffic is None else interval.traffic.missed_readings
-        details = len(interval.clients_s) + len(interval.lag_bytes)  # a copy made by version 0.2.0 has none
+        details = len(interval.clients_s) + len(interval.lag_bytes)  # a truncated copy has fewer
         return interval.observed_s, -missed_readings, details, len(interval.queries)
 
     return {(interval.node, interval.start_s): interval for interval in sorted(intervals, key=rank)}

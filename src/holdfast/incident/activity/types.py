@@ -120,7 +120,7 @@ class IntervalList(JsonRecord):
 
     intervals: tuple[ActivityInterval, ...] = ()
     proxies: ActivityInterval | None = None
-    """The interval of `PROXIES`. Among the others, version 0.2.0 would take it for an idle node."""
+    """The interval of `PROXIES`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from tests.extended.deploy.provision.test_debian_package import (
     read_running_versions,
     run_on_hosts,
 )
-from tests.support.e2e.releases import export_previous
+from tests.support.e2e.releases import choose_previous_version, export_previous
 from tests.support.project_files import ROOT
 from tests.support.provision.debian import boot_debian
 from tests.support.provision.load import verified_load, wait_until
@@ -36,12 +36,13 @@ __all__ = ["pytestmark"]
 def build_previous_packages(tree: Path) -> list[Path]:
     export_previous(tree)
     environment = {**os.environ, "HOLDFAST_ENV_DIR": str(ROOT / ".venv-holdfast/previous")}
-    subprocess.run([tree / "packaging/build", "deb", "--output", tree / "dist"], env=environment, check=True)
+    options = ["--output", str(tree / "dist"), "--version", choose_previous_version(tree)]
+    subprocess.run([tree / "packaging/build", "deb", *options], env=environment, check=True)
     return list(tree.glob("dist/*.deb"))
 
 
 def read_tutorial(tree: Path) -> list[str]:
-    """Return the shell blocks of the tutorial that installs without Ansible, whose name has changed."""
+    """Return the shell blocks of the tutorial that installs without Ansible."""
     pages = (page.read_text() for page in tree.glob("docs/tutorial/*.md"))
     (text,) = (text for text in pages if "install.sh --bootstrap" in text)
     return re.findall(r"```sh\n(.*?)```", text, re.DOTALL)

@@ -168,7 +168,3 @@ def test_latency_objective_must_be_a_bound_of_the_histogram() -> None:
     assert {limit_ms / 1000 for limit_ms in LATENCY_OBJECTIVES_MS} <= set(LATENCY_BOUNDS_S)
     with pytest.raises(ConfigurationError, match=r"should be one of .* 250, 500"):
         DEFAULT_POLICY.with_changes({"objective_latency_ms": 300})
-
-
-def test_stored_policy_without_availability_objective_has_the_default() -> None:
-    assert Policy.from_json(b'{"objective_availability_percent":null,"format":2}') == DEFAULT_POLICY

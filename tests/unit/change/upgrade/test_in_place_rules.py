@@ -28,14 +28,13 @@ HEALTHY = report(N3, version=__version__)
 def find_blockers(state: ClusterState, third: NodeReport | None) -> list[str]:
     primary = report(N1, observed_state="writable", version=__version__)
     reports = {"n1": primary, "n2": report(N2, version=__version__), "n3": third}
-    return list(list_blockers(state, DEFAULT_POLICY, reports, ()))
+    return list(list_blockers(state, DEFAULT_POLICY, reports))
 
 
 @pytest.mark.parametrize(
     ("state", "third", "text"),
     [
         (make_state(), None, "n3 does not respond"),
-        (make_state(), replace(HEALTHY, version="0.2.0"), "n3 runs 0.2.0"),
         (make_state(), replace(HEALTHY, streaming=False), "n3 neither"),
         (make_state(), replace(HEALTHY, pending_restart=("max_connections",)), "pending restart"),
         (make_state(phase=EpochPhase.STANDBY), HEALTHY, "paired with region other"),
@@ -47,7 +46,7 @@ def test_unfit_cluster_is_refused(state: ClusterState, third: NodeReport | None,
     assert text in blocker
 
 
-def test_finished_upgrade_leaves_a_state_that_the_previous_release_reads() -> None:
+def test_finished_upgrade_leaves_no_field_in_the_state() -> None:
     assert ClusterState.from_json(STARTED.to_json()) == STARTED
     assert b"upgrade" not in STARTED.commit_upgrade("new").with_switchover_target(None).to_json()
 

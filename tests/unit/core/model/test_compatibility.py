@@ -21,7 +21,7 @@ class NextPolicy(Policy):
 @dataclass(frozen=True)
 class Item:
     name: str
-    weight: Annotated[int, AddedIn("0.2.0")] = 1
+    weight: Annotated[int, AddedIn("0.4.0")] = 1
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ def test_nested_field_is_written_only_where_it_is_used() -> None:
     record = Record({"g": frozenset({Item("a"), Item("b", 2), Item("c")})})
     assert [item["name"] for item in json.loads(record.to_json())["groups"]["g"] if "weight" in item] == ["b"]
     assert Record.from_json(record.to_json()) == record
-    assert list(find_required_releases(record).values()) == ["0.2.0"]
+    assert list(find_required_releases(record).values()) == ["0.4.0"]
 
 
 def test_strict_record_rejects_an_unknown_nested_field() -> None:

@@ -180,7 +180,7 @@ def test_header_of_an_encrypted_file_does_not_become_a_password(tmp_path: Path) 
         run_init(tmp_path / "cluster", superuser_password_file="password")
 
 
-def test_lists_that_an_earlier_release_did_not_extend_are_not_taken_for_edits(directory: Path) -> None:
+def test_lists_of_a_host_that_missed_an_addition_are_not_taken_for_edits(directory: Path) -> None:
     edit(directory / AGENT, "port = 5432", "port = 5433")
     original = read_tree(directory / "hosts")
     run_init(directory, hosts=declare_hosts(1, 2, 3, 4))
@@ -218,7 +218,7 @@ def test_interrupted_update_is_completed(directory: Path, survivors: int, monkey
 def test_directory_without_records_keeps_its_edits_and_counts_as_created(directory: Path) -> None:
     remove_records(directory)
     edit(directory / AGENT, "port = 5432", "port = 5433")
-    edit(directory / AGENT, 'proxy_hosts = ["n1", "n2", "n3"]\n', "")  # an agent of 0.2.0 refuses this setting
+    edit(directory / AGENT, 'proxy_hosts = ["n1", "n2", "n3"]\n', "")
     hosts = declare_hosts(1, 2, 3, 4) | {"w": {"address": "127.78.0.9", "kind": "witness"}}
     assert run_init(directory, created=False, hosts=hosts, **FULL).bootstrap_node is None
     agent = tomllib.loads((directory / AGENT).read_text())

@@ -118,7 +118,7 @@ def test_memory_shortage_and_pending_restart_are_reported() -> None:
 
 def test_incident_causes_include_symptoms_of_old_primary() -> None:
     detail: JsonValue = [
-        {"kind": "long_query", "message": "a statement had run for 9 s"},  # as earlier versions stored it
+        {"kind": "long_query", "message": "a statement had run for 9 s"},
         {"sign": "unheard", "message": "of"},
     ]
     history = [
@@ -136,7 +136,7 @@ def test_incident_causes_include_symptoms_of_old_primary() -> None:
 
 
 def test_old_or_unrelated_symptoms_yield_no_recommendation() -> None:
-    detail: JsonValue = [{"kind": "locks", "message": "2 sessions waited"}]  # as earlier versions stored it
+    detail: JsonValue = [{"kind": "lock_holder", "message": "2 sessions waited"}]
     old = event(-20 * 60_000, "n1", "primary.symptoms_detected", 1, None, reason="it was hung", symptoms=detail)
     for symptom_event, is_reported in (
         (old, False),

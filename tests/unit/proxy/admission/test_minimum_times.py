@@ -8,7 +8,6 @@ import pytest
 from pydantic import JsonValue
 
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.event import Event
 from holdfast.proxy.admission.failover_progress import FailoverProgress, find_failover_progress
@@ -72,19 +71,6 @@ def test_progress_follows_the_events_since_the_failover(later: list[Event], expe
 
 def test_switchover_has_no_progress() -> None:
     assert find_failover_progress([event("epoch.serving"), event("ramp.started")], 0, "proxy a", 10_000) is None
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"shed_min_duration_s": 300},
-        {"ramp_min_duration_s": 900},
-        {"shed_classes": "background,normal"},
-        {"classes": {"background": {"prefer_standbys": True}}},
-    ],
-)
-def test_setting_is_refused_beside_an_older_process(changes: dict[str, object]) -> None:
-    assert find_release_blocker(DEFAULT_POLICY, DEFAULT_POLICY.with_changes(changes), {"proxy a": "0.2.0"})
 
 
 def test_unknown_class_cannot_be_shed() -> None:

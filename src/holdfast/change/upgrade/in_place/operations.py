@@ -169,7 +169,7 @@ class _InPlaceUpgrade:
         result = self._result
         state = await self._read_state()
         reports = await cluster.fetch_required_reports(*state.voters)
-        result.refusals += rules.list_blockers(state, await cluster.read_policy(), reports, cluster.topology.proxies)
+        result.refusals += rules.list_blockers(state, await cluster.read_policy(), reports)
         move = await read_move(cluster)
         if move is not None and not (move.is_final and move.active == cluster.name):
             result.refusals.append(f"the cluster is part of an upgrade to cluster {move.target}: finish or abort that")

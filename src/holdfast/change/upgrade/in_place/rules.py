@@ -8,16 +8,14 @@ These invariants hold:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 
 from holdfast.change.upgrade.local.types import Converted, Stage
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.timeouts import InPlaceUpgradeTimeouts
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion
-from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.node_report import NodeReport
-from holdfast.core.model.topology import ProxyRecord
 from holdfast.ha.election import switchover_timeout_ms
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.ha.observation import Observation, PeerState
@@ -72,7 +70,7 @@ def compute_time_limit_s(estimate_s: float) -> float:
 
 
 def list_blockers(
-    state: ClusterState | None, policy: Policy, reports: Mapping[str, NodeReport | None], proxies: Iterable[ProxyRecord]
+    state: ClusterState | None, policy: Policy, reports: Mapping[str, NodeReport | None]
 ) -> Iterator[str]:
     """Yield the reasons why the cluster cannot be upgraded now, each with a hint. ``reports`` are the voters'."""
     if state is not None and state.region is not None:
@@ -88,16 +86,11 @@ def list_blockers(
         yield "the cluster is paused: run `holdfast resume`"
     if state.node_change is not None:
         yield f"`holdfast node {state.node_change.operation}` of {state.node_change.node} is unfinished: complete it"
-    releases = {f"proxy {proxy.process_name}": proxy.version for proxy in proxies}
     for name in state.voters:
         if (report := reports.get(name)) is None:
             yield f"the agent of {name} does not respond: start it, or run `holdfast node remove {name}`"
-            continue
-        releases[name] = report.version
-        if name in state.data_nodes and (problem := _find_node_problem(report, state)):
+        elif name in state.data_nodes and (problem := _find_node_problem(report, state)):
             yield f"{name} {problem}"
-    if blocker := find_release_blocker(state, state.start_upgrade(0), releases):
-        yield f"the {blocker}"
 
 
 def _find_node_problem(report: NodeReport, state: ClusterState) -> str | None:

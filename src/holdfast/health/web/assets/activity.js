@@ -68,9 +68,9 @@ function chartLoad({ since_s, step_s, series: loads, gaps, lacks_node = [] }, sl
   return { series, rows };
 }
 
-/** Return the series and rows of each chart, by the ID of its card. An agent of version 0.2.0 sends only the load. */
+/** Return the series and rows of each chart, by the ID of its card. */
 function chartReport(report, slice, nodes) {
-  const { traffic = [], lag_bytes: lags = [] } = report;
+  const { traffic, lag_bytes: lags } = report;
   const name = (names, tones = PALETTE) => names.map((name, i) => ({ name, tone: tones[i % tones.length] }));
   const select = (getValues) => traffic.map((point) => point && { values: getValues(point), isPartial: point.is_partial });
   const standbys = [...new Set(lags.flatMap(Object.keys))].sort();

@@ -29,10 +29,6 @@ MAX_PER_KIND = 3
 JsonRow = Mapping[str, JsonValue]
 
 
-_FORMER_CODES = {"locks": "lock_holder", "memory": "memory_low"}
-"""The codes in events that earlier versions recorded."""
-
-
 def encode_symptoms(findings: Sequence[Finding]) -> JsonValue:
     """Return findings in the form of the event log. Hints are omitted, because the PIDs in them do not last."""
     return [
@@ -41,13 +37,13 @@ def encode_symptoms(findings: Sequence[Finding]) -> JsonValue:
 
 
 def parse_symptoms(detail: JsonValue) -> list[Finding]:
-    """Return the findings in a result of `encode_symptoms` of any version."""
+    """Return the findings in a result of `encode_symptoms`."""
     findings = []
     for row in detail if isinstance(detail, list) else ():
         if isinstance(row, dict) and isinstance(kind := row.get("kind"), str):
             severity = next((s for s in Severity if s.value == row.get("severity")), Severity.WARNING)
             subject = str(row.get("subject", ""))
-            findings.append(Finding(_FORMER_CODES.get(kind, kind), severity, str(row.get("message")), subject=subject))
+            findings.append(Finding(kind, severity, str(row.get("message")), subject=subject))
     return findings
 
 
