@@ -62,7 +62,7 @@ async def test_damaged_state_file_is_an_error(tmp_path: Path, text: str) -> None
 
 async def test_state_in_newer_format_is_rejected(tmp_path: Path) -> None:
     await loaded(tmp_path).save(PersistentState("main", "id", 3, None, format=PERSISTENT_STATE_FORMAT + 1))
-    with pytest.raises(ConfigurationError, match="newer version"):
+    with pytest.raises(ConfigurationError, match="Use the version that wrote it"):
         loaded(tmp_path)
 
 
