@@ -86,7 +86,6 @@ nav:
           - admin/consistency.md
       - Change:
           - admin/migrations.md
-          - admin/split-files.md
           - admin/renaming-columns.md
           - admin/migration-frameworks.md
           - admin/major-upgrade.md

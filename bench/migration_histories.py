@@ -4,7 +4,7 @@
 
 Run it in the development environment. The sources are downloaded once, into --cache. Each file is one transaction. It
 is applied to the schema that the earlier files have left, with five more rows in every table, and every table with a
-row counts as large. A refused file must change nothing; its split file is then applied. The exit status is 1 if the
+row counts as large. A refused file must change nothing; it is then applied with --direct. The exit status is 1 if the
 schema or the rows differ from those of psql, or if a file fails only with `holdfast migrate`.
 """
 
@@ -37,7 +37,7 @@ from suite_base import GITHUB_URL, run
 from holdfast.change.migrate import operations
 from holdfast.change.migrate.operations import MigrationTarget, open_migration
 from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
-from holdfast.change.migrate.types import BlockingError, Method, MigrationLimits, MigrationRefusedError
+from holdfast.change.migrate.types import Method, MigrationLimits, MigrationRefusedError
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
@@ -62,10 +62,6 @@ class Outcome(StrEnum):
 
     AS_WRITTEN = "as written"
     ONLINE = "online"
-    SPLIT = "split"
-    SPLIT_ROW_LOCKS = "split with long row locks"
-    SPLIT_BLOCKING = "split with a blocking part"
-    UNDIVIDED = "blocking as a whole"
     NEITHER = "neither"
     FAILED = "FAILED"
 
@@ -77,7 +73,6 @@ class FileResult:
     name: str
     outcome: Outcome
     detail: str = ""
-    split_file: str = ""
     empty_tables: tuple[str, ...] = ()
 
 
@@ -205,7 +200,7 @@ def _require_equal(expected: list[str], actual: list[str], problem: str) -> None
 
 
 async def _migrate(server: Server, target: MigrationTarget, name: str, script: str) -> FileResult:
-    """Apply a file, or else its split file. Raises `HoldfastError`."""
+    """Apply a file, with --direct if it is refused. Raises `HoldfastError`."""
     try:
         async with open_migration(target) as migration:
             result = await migration.run(name, script, single_transaction=True)
@@ -217,17 +212,9 @@ async def _migrate(server: Server, target: MigrationTarget, name: str, script: s
         return FileResult(name, Outcome.ONLINE if is_online else Outcome.AS_WRITTEN, detail)
     before = dump(server.bin_dir, _build_dsn(server, "reference"))
     _require_equal(before, dump(server.bin_dir, target.dsn), "it was refused, but changed the database")
-    split = refusal.split if isinstance(refusal, BlockingError) else None
     async with open_migration(target) as migration:
-        if split is None:
-            await migration.run(name, script, single_transaction=True, direct=True)
-            return FileResult(name, Outcome.NEITHER, str(refusal))
-        result = await migration.run(name, split.sql)
-    if split.blocking_locks:
-        outcome = Outcome.SPLIT_BLOCKING if split.added_commits else Outcome.UNDIVIDED
-    else:
-        outcome = Outcome.SPLIT_ROW_LOCKS if any(step.warning for step in result.steps) else Outcome.SPLIT
-    return FileResult(name, outcome, str(refusal), split.sql)
+        await migration.run(name, script, single_transaction=True, direct=True)
+    return FileResult(name, Outcome.NEITHER, str(refusal))
 
 
 async def compare_file(server: Server, target: MigrationTarget, file: Path, name: str) -> FileResult:

@@ -18,7 +18,6 @@ from holdfast.change.migrate.types import (
     MigrationResult,
     MigrationState,
     MigrationStep,
-    SplitFile,
 )
 from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
@@ -56,11 +55,6 @@ _restore_point_option = click.option(
 _single_transaction_option = click.option(
     "--single-transaction", is_flag=True, help="Run the file as one transaction, like the option of psql."
 )
-_save_split_option = click.option(
-    "--save-split",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="If the file would block clients, write its split file to this new file instead of printing it.",
-)
 _DEFAULTS = MigrationLimits()
 _LIMITS = {
     "lock_timeout_ms": (1, "Longest wait for a lock, and thus the longest delay of clients by one attempt."),
@@ -69,6 +63,17 @@ _LIMITS = {
     "max_lag_bytes": (1, "Replay lag of a standby above which batches wait."),
     "max_p99_ms": (1, "Client latency (p99) above which batches slow down."),
 }
+
+
+def _reject_save_split(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        raise click.UsageError(
+            "--save-split was removed. Run the command without it, and split the transaction at the line that the "
+            "refusal names; see `holdfast manual admin/migrations`."
+        )
+
+
+_removed_save_split_option = click.option("--save-split", hidden=True, expose_value=False, callback=_reject_save_split)
 
 
 def _common_options(command: CommandT) -> CommandT:
@@ -123,7 +128,7 @@ def _find_bin_dir() -> Path | None:
 )
 @click.option("--strict", is_flag=True, help="Also fail for findings that run does not handle, and costlier plans.")
 @_single_transaction_option
-@_save_split_option
+@_removed_save_split_option
 @dbname_option
 @cluster_options
 @json_option
@@ -135,7 +140,6 @@ def check(
     work_dir: Path | None,
     strict: bool,
     single_transaction: bool,
-    save_split: Path | None,
     dbname: str,
     as_json: bool,
 ) -> None:
@@ -164,7 +168,6 @@ def check(
 
     report = run_with_cluster(execute)
     failures = list_failures(report, strict=strict)
-    _save_split(report.split, save_split)
     if as_json:
         print_json({"ok": not failures, "failures": failures, **asdict(report)})
     elif report.is_applied:
@@ -173,7 +176,6 @@ def check(
         echo("\n".join((*format_advice(report), "", "Plan:")))
         if report.plan is None:
             echo(expand_commands(f"refused: {report.refusal}"))
-            _print_split(report.split, save_split)
         else:
             print_migration_plan(report.plan)
         if report.rehearsal is not None:
@@ -187,7 +189,7 @@ def check(
 @click.option("--contract", is_flag=True, help="Also run what follows the comment `-- holdfast: contract`.")
 @click.option("--direct", is_flag=True, help="Run the file as written without a rehearsal, and accept long locks.")
 @_single_transaction_option
-@_save_split_option
+@_removed_save_split_option
 @click.option("--name", help="Name under which the migration is recorded.  [default: the file's name]")
 @click.option("--again", is_flag=True, help="Run SQL that has, or may have, been applied before.")
 @_restore_point_option
@@ -196,8 +198,7 @@ def run(file: Path, name: str | None, **options: Any) -> None:
     """Apply the SQL in FILE, or on the standard input for -, with the result that psql would give.
 
     Each transaction stays atomic and in order. A file that would block clients for long is refused before anything
-    changes, and a split file is offered. After an interruption, run the command again to continue. A file is applied
-    only once.
+    changes. After an interruption, run the command again to continue. A file is applied only once.
     """
     script = read_script(file)
     path = None if str(file) == "-" else str(file.absolute())
@@ -255,7 +256,6 @@ def _execute(
     dry_run: bool,
     as_json: bool,
     is_abort: bool = False,
-    save_split: Path | None = None,
     **limits: Any,
 ) -> None:
     from holdfast.change.migrate.operations import MigrationTarget, open_migration
@@ -271,12 +271,8 @@ def _execute(
     try:
         result = run_with_cluster(execute)
     except BlockingError as refusal:
-        _save_split(refusal.split, save_split)
         if as_json:
-            split = asdict(refusal.split) if refusal.split else None
-            print_json({"ok": False, "dry_run": dry_run, "refusal": str(refusal), "split": split})
-        else:
-            _print_split(refusal.split, save_split)
+            print_json({"ok": False, "dry_run": dry_run, "refusal": str(refusal)})
         raise
     except KeyboardInterrupt as interrupt:
         interrupt.add_note("run the same command again to continue")
@@ -296,23 +292,6 @@ def _execute(
         echo(expand_commands(f"{result.name} waits for contract. Run `{command}` to complete it"))
     else:
         echo(f"{result.name} is {result.state.replace('_', ' ')}")
-
-
-def _save_split(split: SplitFile | None, path: Path | None) -> None:
-    if split is None or path is None:
-        return
-    try:
-        with path.open("xb") as file:
-            file.write(split.sql.encode())
-    except OSError as error:
-        raise ConfigurationError(
-            f"could not write the split file to {path}: {error.strerror}. Name a new file with --save-split"
-        ) from error
-
-
-def _print_split(split: SplitFile | None, saved_as: Path | None) -> None:
-    if split is not None:
-        echo(f"the split file is saved as {saved_as}" if saved_as else f"\nSplit file:\n\n{split.sql}", wrap=False)
 
 
 def print_migration_plan(steps: Iterable[MigrationStep]) -> None:

@@ -102,29 +102,26 @@ async def test_a_report_on_a_standby_keeps_its_rows_during_a_swap(cluster: Local
 
 
 @pytest.mark.extended
-async def test_a_split_file_is_printed_saved_and_run(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_refusal_says_where_to_split(cluster: LocalCluster, tmp_path: Path) -> None:
     (dsn,) = await _create_databases(cluster, "split")
     async with await connect(dsn) as connection:
         await connection.execute("""
             CREATE TABLE customers AS SELECT 1 AS id, 'north' AS region;
             CREATE TABLE orders (id int PRIMARY KEY, customer_id int) WITH (fillfactor = 10);
             INSERT INTO orders SELECT generate_series(1, 30000), 1""")
-    original, printed = read_sql_blocks("split-files.md")
+    original, split = read_sql_blocks("migrations.md")[-2:]
     (file := tmp_path / "region.sql").write_text(original)
-    saved = tmp_path / "split.sql"
 
     async def refuse(*arguments: object, status: int = 1) -> str:
         options = (file, "--dbname=split", "--dir", cluster.layout.root)
         done = await asyncio.to_thread(runner.holdfast, "migrate", *arguments, *options)
         assert done.returncode == status, done.stdout + done.stderr
-        return done.stdout
+        return done.stderr if status == 2 else done.stdout
 
-    assert printed in await refuse("run")
-    assert json.loads(await refuse("run", "--json"))["split"]["sql"] == printed
-    await refuse("run", "--save-split", file, status=2)
-    assert file.read_text() == original
-    await refuse("check", "--save-split", saved)
-    assert (await _migrate(cluster, "run", saved, "--dbname=split"))["state"] == "finished"
+    assert "split it so that line 3" in json.loads(await refuse("run", "--json"))["refusal"]
+    assert "--save-split was removed" in await refuse("check", "--save-split", tmp_path / "split.sql", status=2)
+    file.write_text(split)
+    assert (await _migrate(cluster, "run", file, "--dbname=split"))["state"] == "finished"
     async with await connect(dsn) as connection:
         assert await (await connection.execute("SELECT DISTINCT region FROM orders")).fetchall() == [("north",)]
     async with await connect(cluster.superuser_dsn(await current_leader(cluster), "postgres")) as connection:

@@ -8,7 +8,7 @@ import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial, reduce
+from functools import reduce
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +27,6 @@ from holdfast.change.migrate.progress import MigrationProgress, Position
 from holdfast.change.migrate.restored_records import build_procedure_record
 from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.change.migrate.session import MigrationSession, describe_error, is_connection_lost
-from holdfast.change.migrate.split.search import offer_split
 from holdfast.change.migrate.statements import (
     BATCH,
     CONTRACT,
@@ -38,7 +37,6 @@ from holdfast.change.migrate.statements import (
     split_script,
 )
 from holdfast.change.migrate.types import (
-    BlockingError,
     FinishedMigration,
     MigrationError,
     MigrationLimits,
@@ -165,7 +163,7 @@ class Migration:
             return MigrationResult(self.database, MigrationState.ALREADY_APPLIED, name)
         self._check_identity(name)
         await self._resume(again=again)
-        plans = await self._plan(self._transactions[self._progress.position.done :], may_split=True)
+        plans = await self._plan(self._transactions[self._progress.position.done :])
         steps = tuple(map(_describe, plans))
         if procedure.dry_run:
             return MigrationResult(self.database, MigrationState.PLANNED, name, steps)
@@ -283,7 +281,7 @@ class Migration:
         for statement in list_settings(self._transactions[: position.done]):
             await self.session.execute(statement)
 
-    async def _plan(self, transactions: Sequence[Transaction], *, may_split: bool = False) -> list[PlannedTransaction]:
+    async def _plan(self, transactions: Sequence[Transaction]) -> list[PlannedTransaction]:
         plans = plan_as_written(transactions)
         if transactions and not self._is_direct:
             self.session.report("rehearsing on a copy of the schema")
@@ -294,15 +292,8 @@ class Migration:
                 scratch = target.scratch
                 if scratch is None:
                     scratch = await stack.enter_async_context(open_scratch_server(major, target.bin_dir))
-                open_copy = partial(open_planner, target.cluster, self.session, scratch, transactions, done)
-                try:
-                    async with open_copy() as planner:
-                        plans = [await planner.plan(transaction) for transaction in transactions]
-                except BlockingError as refusal:
-                    if may_split and any(transaction.is_block for transaction in transactions):
-                        async with open_copy() as planner:
-                            await offer_split(refusal, self.session, planner, transactions, done)
-                    raise
+                async with open_planner(target.cluster, self.session, scratch, transactions, done) as planner:
+                    plans = [await planner.plan(transaction) for transaction in transactions]
         self._plans |= {plan.transaction: plan for plan in plans}
         return plans
 

@@ -7,10 +7,9 @@ The form is accepted only if pg_dump finds no difference.
 from __future__ import annotations
 
 import contextlib
-import copy
 import difflib
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -34,6 +33,7 @@ from holdfast.change.migrate.statements import (
     DIRECT,
     Statement,
     Transaction,
+    abbreviate,
     copy_node,
     find_nodes,
     format_statement,
@@ -88,7 +88,6 @@ _GLOBAL_OBJECTS: Final = (
     "Foreign",
     "UserMapping",
 )
-_LOCK_MODES: Final = ("SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE")
 _NEEDS_AUTOCOMMIT: Final = ("25001", "2D000")
 
 
@@ -140,6 +139,17 @@ def _is_inconclusive(statement: Statement, error: psycopg.Error) -> bool:
     return state.startswith(_INCONCLUSIVE_STATES) or any(word in statement.kind for word in _GLOBAL_OBJECTS)
 
 
+def _suggest_remedy(transaction: Transaction, blocking: Statement) -> str:
+    if len(transaction.statements) == 1:
+        return "To accept the lock, put `-- holdfast: direct` before it"
+    return (
+        f"If the transaction need not be atomic, split it so that line {blocking.line} "
+        f"(`{abbreviate(blocking.text, 60)}`) runs by itself, and check the file again; "
+        "`holdfast manual admin/migrations` says when that is safe. "
+        "To accept the lock instead, put `-- holdfast: direct` before the transaction"
+    )
+
+
 class Planner:
     """A copy of the schema, which follows the file transaction by transaction."""
 
@@ -180,17 +190,6 @@ class Planner:
             with contextlib.suppress(psycopg.Error):  # it needs a superuser
                 await session.execute(statement)
 
-    @contextlib.asynccontextmanager
-    async def fork(self) -> AsyncIterator[Planner]:
-        """Yield a planner at the same point of the file, whose work leaves this one unchanged."""
-        other = copy.copy(self)
-        for name, value in vars(self).items():
-            if isinstance(value, list | dict | set):
-                setattr(other, name, value.copy())
-        async with self._clone() as session:
-            other.copy = session
-            yield other
-
     async def plan(self, transaction: Transaction) -> PlannedTransaction:
         """Plan the next transaction. Raises `MigrationRefusedError`, after which the planner cannot continue."""
         try:
@@ -213,7 +212,7 @@ class Planner:
             await self._check_row_security(first, (await find_batch_key(self.copy, first)).table)
         tables = await read_tables(self.copy)
         foreign_keys = await read_foreign_keys(self.copy)
-        effects, locks = await self.run(transaction)
+        effects, locks = await self._run(transaction)
         self._owner_changes += [effect for effect in effects if _changes_owner(effect.statement)]
         lockable = [(tables[oid], mode) for oid, mode in locks if oid in tables and tables[oid].kind in "rp"]
         is_concurrent = first.kind == "IndexStmt" and first.node.concurrent
@@ -227,7 +226,7 @@ class Planner:
             except NoOnlineFormError as reason:
                 cause = f", which cannot be done beforehand: {reason}"
                 if not is_concurrent:
-                    self._check_size(slow, str(reason), tables)
+                    self._check_size(transaction, slow, str(reason))
             else:
                 # Taken at the start, the locks would block clients during a write that runs as written.
                 leading = [e.statement for e in effects[: effects.index(slow[-1])]]
@@ -265,7 +264,7 @@ class Planner:
                 "Use a role that has BYPASSRLS, or remove `-- holdfast: batch`",
             )
 
-    def _check_size(self, slow: Sequence[Effect], reason: str, tables: Mapping[int, Table]) -> None:
+    def _check_size(self, transaction: Transaction, slow: Sequence[Effect], reason: str) -> None:
         for effect in slow:
             oid = max(effect.scanned, key=self._large_bytes.__getitem__)
             size_bytes = sum(self._large_bytes[table] for table in effect.scanned)
@@ -274,14 +273,10 @@ class Planner:
                 raise BlockingError(
                     f"cannot run line {effect.statement.line}: it would block clients while it reads "
                     f"{self._names[oid]}{others} ({size_bytes / 2**20:,.1f} MB), and this cannot be done beforehand: "
-                    f"{reason}",
-                    reason,
-                    _describe_locks(slow[-1], tables),
+                    f"{reason}. {_suggest_remedy(transaction, effect.statement)}"
                 )
 
-    async def run(
-        self, transaction: Transaction, after_statement: Callable[[], Awaitable[None]] | None = None
-    ) -> tuple[list[Effect], tuple[tuple[int, str], ...]]:
+    async def _run(self, transaction: Transaction) -> tuple[list[Effect], tuple[tuple[int, str], ...]]:
         """Run a transaction as written, without its end. Return its effects and its locks."""
         await self.copy.execute(transaction.begin)
         effects = []
@@ -289,8 +284,6 @@ class Planner:
             for statement in transaction.statements:
                 effects.append(await self._run_statement(self.copy, statement, transaction))
                 await self._record_growth(effects[-1])
-                if after_statement is not None:
-                    await after_statement()
         except psycopg.Error as error:
             if transaction.is_block or error.sqlstate not in _NEEDS_AUTOCOMMIT:
                 raise
@@ -369,7 +362,7 @@ class Planner:
         await check_space(self._cluster, self._source, list(originals))
         await self.copy.end("ROLLBACK")
         async with self._clone() as trial:
-            await self.run(plan.transaction)
+            await self._run(plan.transaction)
             await self.copy.end("COMMIT")
             try:
                 await self._try(trial, plan, tables)
@@ -417,13 +410,3 @@ class Planner:
         pending = set(await trial.read_catalog(_UNVALIDATED)) - set(await self.copy.read_catalog(_UNVALIDATED))
         plan.validations = tuple(sorted(statement for (statement,) in pending))
         await validate(trial, plan.validations)
-
-
-def _describe_locks(effect: Effect, tables: Mapping[int, Table]) -> tuple[str, ...]:
-    """Return the strongest lock on each table during a statement. Indexes are named only if no table is locked."""
-    # A statement that commits by itself has released the lock of its rewrite.
-    locks = [*effect.locks, *((oid, _LOCK_MODES[-1]) for oid in effect.rewritten)]
-    locks.sort(key=lambda lock: _LOCK_MODES.index(lock[1]))
-    modes = {tables[oid]: mode for oid, mode in locks if oid in tables}
-    named = [table for table in modes if table.kind not in "iIS"] or list(modes)
-    return tuple(f"{modes[table]} on {table}" for table in sorted(named))

@@ -40,28 +40,8 @@ class NoOnlineFormError(MigrationRefusedError):
     """A transaction whose slow work cannot be prepared with the same result. The message is only the reason."""
 
 
-@dataclass(frozen=True, slots=True)
-class SplitFile:
-    """A replacement for a refused file, with ``added_commits`` more transactions."""
-
-    sql: str
-    added_commits: int
-    blocking_locks: tuple[str, ...]
-    """The table locks of the transactions that had to be marked as ``direct``."""
-
-
 class BlockingError(MigrationRefusedError):
-    """A transaction that would read a large table under ``locks``, and has no online form because of ``reason``."""
-
-    def __init__(self, problem: str, reason: str, locks: tuple[str, ...]) -> None:
-        super().__init__(problem)
-        self.reason = reason
-        self.locks = locks
-        self.hint = "To accept the lock, put `-- holdfast: direct` before it"
-        self.split: SplitFile | None = None
-
-    def __str__(self) -> str:
-        return f"{self.args[0]}. {self.hint}"
+    """A transaction that would read a large table under a lock that blocks clients, and has no online form."""
 
 
 class Method(StrEnum):

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 from unittest import mock
 
-import psycopg
 import pytest
 
 from holdfast.change.migrate import key_log
 from holdfast.change.migrate.key_log import KeyLog
-from holdfast.change.migrate.types import BlockingError, MigrationError, MigrationRefusedError
+from holdfast.change.migrate.types import MigrationError, MigrationRefusedError
 from tests.support.migrate.database import Database, db, scratch, server
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
@@ -140,43 +137,3 @@ async def test_partition_bound_is_not_computed_from_the_empty_table(db: Database
         ALTER TABLE c ADD x int UNIQUE"""
     with pytest.raises(MigrationError, match="being replaced"):
         await db.run(script, single_transaction=True)
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    "middle",
-    [
-        "UPDATE c SET x = factor FROM p WHERE p.id = c.p",
-        "UPDATE c SET x = n FROM p WHERE p.id = c.p; ALTER TABLE c DROP n; ALTER TABLE c RENAME x TO n",
-    ],
-)
-async def test_split_file_loses_and_rejects_no_write(db: Database, middle: str) -> None:
-    db.query(TABLES)
-    direct = db.copy()
-    script = f"BEGIN; ALTER TABLE c ADD x int; {middle}; CREATE INDEX ON c (p); COMMIT"
-    with pytest.raises(BlockingError) as refusal:
-        await db.run(script)
-    assert refusal.value.split is not None
-    assert refusal.value.split.added_commits
-    stop = threading.Event()
-    writes: list[str] = []
-
-    def write() -> None:
-        with psycopg.connect(db.dsn, autocommit=True) as client:
-            while not stop.wait(0.002):
-                key = len(writes) * 37 % 2000
-                change = "UPDATE c SET n = n + 1" if len(writes) % 9 else "DELETE FROM c"
-                writes.append(f"{change} WHERE id = {key}; INSERT INTO c (id) VALUES ({-len(writes) - 1});")
-                client.execute(writes[-1].encode())
-
-    with ThreadPoolExecutor() as pool:
-        writer = pool.submit(write)
-        try:
-            await db.run(refusal.value.split.sql)
-        finally:
-            stop.set()
-        writer.result()
-    assert writes
-    direct.query("".join(writes))
-    direct.psql(script)
-    assert db.dump() == direct.dump()

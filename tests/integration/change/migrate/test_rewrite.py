@@ -215,7 +215,7 @@ async def test_rewrite_that_may_differ_is_refused(db: Database, setup: str, scri
     db.query(
         f"{setup}; GRANT ALL ON ALL TABLES IN SCHEMA public TO PUBLIC", "postgres" if "PUBLICATION" in setup else None
     )
-    with pytest.raises(MigrationRefusedError, match=f"{message}.*(holdfast: direct|--save-split)"):
+    with pytest.raises(MigrationRefusedError, match=f"{message}.*holdfast: direct"):
         await db.run(script)
     assert await list_procedures(db.cluster) == []
 

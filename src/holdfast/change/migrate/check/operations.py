@@ -11,7 +11,7 @@ from holdfast.change.migrate.check.squawk import lint
 from holdfast.change.migrate.check.types import CheckReport, Rehearsal
 from holdfast.change.migrate.operations import MigrationTarget, open_migration
 from holdfast.change.migrate.statements import read_transactions, split_script
-from holdfast.change.migrate.types import BlockingError, MigrationRefusedError, MigrationState
+from holdfast.change.migrate.types import MigrationRefusedError, MigrationState
 from holdfast.core.model.errors import HostEnvironmentError
 
 
@@ -39,8 +39,6 @@ async def check_migration(
             read_transactions(script, single_transaction=single_transaction)
             statements = split_script("BEGIN" if single_transaction else "") + split_script(script)
             result = await migration.run(name, script, single_transaction=single_transaction)
-        except BlockingError as error:
-            report = replace(report, refusal=str(error), split=error.split)
         except MigrationRefusedError as error:
             report = replace(report, refusal=str(error))
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.change.migrate.types import MigrationStep, SplitFile
+from holdfast.change.migrate.types import MigrationStep
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,4 +95,3 @@ class CheckReport:
     refusal: str | None
     is_applied: bool = False
     rehearsal: Rehearsal | None = None
-    split: SplitFile | None = None

@@ -1,1 +1,0 @@
-"""The division of transactions that have no online form."""
