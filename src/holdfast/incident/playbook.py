@@ -42,21 +42,6 @@ STEPS = (
     PlaybookStep("R", "report", "write the incident report", ("F", "A", "V", "E"), "recommended changes"),
 )
 
-_BY_LETTER = {step.letter: step for step in STEPS}
-
-
-def find_prerequisites(letter: str) -> frozenset[str]:
-    """Return the letters of all direct and indirect prerequisites of a step."""
-    direct = _BY_LETTER[letter].depends_on
-    return frozenset(direct).union(*(find_prerequisites(other) for other in direct))
-
-
-def find_concurrent_steps(letter: str) -> tuple[str, ...]:
-    """Return the letters of the steps that may run concurrently with a step."""
-    before = find_prerequisites(letter)
-    others = (s.letter for s in STEPS if s.letter != letter)
-    return tuple(other for other in others if other not in before and letter not in find_prerequisites(other))
-
 
 class StepState(StrEnum):
     """State of a playbook step."""

@@ -7,7 +7,7 @@ user's table.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -86,13 +86,11 @@ async def read_database_inventory(fetch: Fetch) -> DatabaseInventory:
     return DatabaseInventory.from_json(document.encode())
 
 
-async def read_inventory(conninfo: str, only: Collection[str] = ()) -> Inventory:
-    """Return the objects of all databases, or ``only`` of some, as a superuser. Raises `PostgresError`."""
+async def read_inventory(conninfo: str) -> Inventory:
+    """Return the objects of all databases as a superuser. Raises `PostgresError`."""
     async with _open(conninfo, DATABASE) as fetch:
         rows = await fetch(f"{_DATABASES} AND datname <> 'template0' ORDER BY 1")
         tablespaces = tuple(Tablespace(*row) for row in await fetch(_TABLESPACES_QUERY))
-    if only:
-        rows = [row for row in rows if row[0] in only]
     databases = [await _read_database(conninfo, name) for name, is_open in rows if is_open]
     closed = tuple(name for name, is_open in rows if not is_open)
     return Inventory(tuple(databases), closed, tablespaces)

@@ -282,17 +282,6 @@ class Server:
             status = ServerStatus.UNRESPONSIVE
         return ServerView(status if instance.running else ServerStatus.STOPPED)
 
-    async def accepts_connections(self, deadline_ms: int) -> bool:
-        """Return whether a new connection works. An existing one keeps working if only the postmaster is frozen."""
-        session = self.instance.new_session()
-        try:
-            await session.fetch("SELECT 1", deadline_ms=deadline_ms)
-        except PostgresError:
-            return False
-        finally:
-            await session.close()
-        return True
-
     async def list_databases(self) -> list[str]:
         """Return the databases for `try_login`."""
         return await login_check.list_databases(self.instance)

@@ -71,14 +71,14 @@ def get_default_mode() -> int:
     return 0o666 & ~umask
 
 
-def write_if_changed(path: Path, data: str, owner: OsUser | None, mode: int = 0o600) -> bool:
+def write_if_changed(path: Path, data: str, owner: OsUser | None) -> bool:
     """Replace ``path`` atomically if its content differs; return whether it did."""
     try:
         if path.read_bytes() == data.encode():
             return False
     except FileNotFoundError:
         pass
-    write_atomically(path, data, owner, mode)
+    write_atomically(path, data, owner, 0o600)
     return True
 
 

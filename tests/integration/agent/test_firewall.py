@@ -77,8 +77,8 @@ def settings(**isolation: object) -> NodeSettings:
 
 
 def test_rules_cover_only_local_server() -> None:
-    rules = Firewall(settings(investigator_addresses=["10.1.2.3", "fd00::/8"])).build_rules()
-    assert rules == (
+    configured = Firewall(settings(investigator_addresses=["10.1.2.3", "fd00::/8"]))
+    assert firewall.build_commands(configured._table, configured._rules) == (
         "add table inet holdfast_some_cluster_n1; delete table inet holdfast_some_cluster_n1; "
         "table inet holdfast_some_cluster_n1 { chain input { "
         "type filter hook input priority -10; policy accept; "

@@ -21,7 +21,7 @@ from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS
 from holdfast.postgres.server import Server
 from holdfast.system.account import resolve_os_user
-from tests.support.postgres.lab import DEADLINE_S, Lab, ignore_progress, new_incarnation
+from tests.support.postgres.lab import DEADLINE_S, Lab, accepts_connections, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
 
@@ -202,10 +202,10 @@ async def test_replaced_hba_file_gets_holdfast_rules_back_and_keeps_the_operator
     hba.write_text(hardened)
     await admin.execute("SELECT pg_reload_conf()")
     await lab.until_log("a", "received SIGHUP")
-    assert not await primary.accepts_connections(5000)
+    assert not await accepts_connections(primary, 5000)
     assert [await primary.repairs.check_hba() for _ in range(3)] == [False, True, True]
     await lab.standby("b")
-    assert await primary.accepts_connections(5000)
+    assert await accepts_connections(primary, 5000)
     assert hba.read_text().endswith(hardened)
 
 

@@ -16,7 +16,7 @@ from holdfast.core.model.lsn import is_on_history
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.wal.timelines import is_placeholder, list_timelines, write_placeholders
-from tests.support.postgres.lab import DEADLINE_S, Lab, new_incarnation
+from tests.support.postgres.lab import DEADLINE_S, Lab, accepts_connections, new_incarnation
 
 pytestmark = pytest.mark.live
 
@@ -358,7 +358,7 @@ async def test_transaction_count_heartbeat_and_checkpoint(lab: Lab) -> None:
     await primary.write_heartbeat(3)
     assert await lab.execute("a", "SELECT id, epoch FROM holdfast.heartbeat") == [(1, 3)]
     await primary.checkpoint()
-    assert await primary.accepts_connections(5000)
+    assert await accepts_connections(primary, 5000)
 
 
 async def test_standby_stops_streaming_while_a_poll_reads_wal_files(lab: Lab) -> None:

@@ -21,7 +21,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.system.clock import monotonic_ms
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.firewall_probe import CONFIG
-from tests.support.postgres.lab import PASSWORD, Lab
+from tests.support.postgres.lab import PASSWORD, Lab, accepts_connections
 from tests.unit.ha.test_isolation import REJOINED, seen_by_n1
 
 pytestmark = pytest.mark.live
@@ -54,7 +54,7 @@ async def test_isolation_admits_only_agent_replication_and_investigator(lab: Lab
     await log_in(lab, "a", "investigator")
     await log_in(lab, "a", "investigator", host=str(lab.settings_of("a").socket_dir))
     await log_in(lab, "a", REPLICATION_ROLE)
-    assert await server.accepts_connections(5000), "the agent must still be able to connect"
+    assert await accepts_connections(server, 5000), "the agent must still be able to connect"
 
     server.set_isolation(None)
     await log_in(lab, "a", "investigator")

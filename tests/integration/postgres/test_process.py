@@ -25,7 +25,7 @@ from holdfast.postgres import process, startup_sync
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import PidFile, Postmaster, find_server_processes, read_child_titles
 from holdfast.system.disk import DiskTimeoutError
-from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab
+from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, accepts_connections
 
 pytestmark = pytest.mark.live
 
@@ -88,7 +88,7 @@ async def test_start_kills_orphans_of_frozen_postmaster(lab: Lab) -> None:
     assert primary.pid is not None
     backend = await lab.connect("a")
     os.kill(primary.pid, signal.SIGSTOP)
-    assert not await primary.accepts_connections(300)
+    assert not await accepts_connections(primary, 300)
     with pytest.raises(PostgresError, match="did not stop"):
         await primary.stop("fast", 50, escalate=False)
     os.kill(backend.info.backend_pid, signal.SIGSTOP)

@@ -17,7 +17,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.role_repair import SUPERUSER
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import AgentAuthenticationError
-from tests.support.postgres.lab import PASSWORD, Lab
+from tests.support.postgres.lab import PASSWORD, Lab, accepts_connections
 
 pytestmark = pytest.mark.live
 
@@ -76,7 +76,7 @@ async def test_agent_without_session_regains_access(lab: Lab) -> None:
     assert await agent.restore_roles(is_primary=True) == (SUPERUSER,)
     assert "peer" not in (lab.data_dir("a") / "pg_hba.conf").read_text()
     assert "theirs someone postgres" in ident_file.read_text()
-    assert await agent.accepts_connections(1000)
+    assert await accepts_connections(agent, 1000)
 
 
 async def test_changed_password_file_is_used_on_reconnect(lab: Lab) -> None:

@@ -20,6 +20,7 @@ import psycopg
 from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
+from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
 from holdfast.incident.forensics.lost.service import report_lost_transactions
 from holdfast.postgres.config import RuntimeConfig
@@ -34,6 +35,18 @@ PASSWORD = "correct horse 'battery"
 DEADLINE_S = 60
 PARAMETERS = {"shared_buffers": "16MB", "wal_init_zero": "off", "wal_recycle": "off"}
 _incarnations = itertools.count(1)
+
+
+async def accepts_connections(server: Server, deadline_ms: int) -> bool:
+    """Return whether a new connection works. An existing one keeps working if only the postmaster is frozen."""
+    session = server.instance.new_session()
+    try:
+        await session.fetch("SELECT 1", deadline_ms=deadline_ms)
+    except PostgresError:
+        return False
+    finally:
+        await session.close()
+    return True
 
 
 def new_incarnation() -> str:

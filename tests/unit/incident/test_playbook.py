@@ -23,8 +23,6 @@ from holdfast.incident.playbook import (
     StepState,
     StepStatus,
     VerificationEvidence,
-    find_concurrent_steps,
-    find_prerequisites,
 )
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
 
@@ -202,6 +200,17 @@ def test_late_report_is_assigned_to_its_incident() -> None:
     report = event(99_000, "commands", "incident.reported", 3, None, incident=2, files=["a.html"], author="eve")
     first, second = build_incidents([*BEFORE, *failover(0, "n1", "n2", 2), *failover(90_000, "n2", "n1", 3), report])
     assert [i.steps[-1].state for i in (first, second)] == [StepState.DONE, StepState.WAITING]
+
+
+def find_prerequisites(letter: str) -> frozenset[str]:
+    (direct,) = (step.depends_on for step in STEPS if step.letter == letter)
+    return frozenset(direct).union(*map(find_prerequisites, direct))
+
+
+def find_concurrent_steps(letter: str) -> tuple[str, ...]:
+    before = find_prerequisites(letter)
+    others = (step.letter for step in STEPS if step.letter != letter)
+    return tuple(other for other in others if other not in before and letter not in find_prerequisites(other))
 
 
 def test_step_dependencies_are_consistent() -> None:

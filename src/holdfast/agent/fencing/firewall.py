@@ -72,10 +72,6 @@ class Firewall:
         if _find_nft() is not None:
             await self._apply(None)
 
-    def build_rules(self) -> str:
-        """Return the ``nft`` commands that replace the table atomically."""
-        return build_commands(self._table, self._rules)
-
     async def _apply(self, rules: FirewallRules | None) -> None:
         if has_net_admin_capability():
             await replace_table(self._table, rules, self._timeout_s)

@@ -35,16 +35,6 @@ def quote_regclass(*parts: str) -> str:
     return quote_literal(".".join('"' + part.replace('"', '""') + '"' for part in parts))
 
 
-def quote_statement(statement: str) -> str:
-    """Return a statement as a dollar-quoted constant, which keeps its own quotes readable."""
-    number = 0
-    tag = "$$"
-    while tag in f"{statement}$":
-        number += 1
-        tag = f"$q{number}$"
-    return f"{tag}{statement}{tag}"
-
-
 def build_text_expression(expression: str) -> str:
     """Return SQL for a value as its type's output function prints it. A cast to text could be the user's own."""
     return f'CASE WHEN pg_catalog.num_nulls({expression}) = 0 THEN pg_catalog.concat({expression}) END COLLATE "C"'

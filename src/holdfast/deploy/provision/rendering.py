@@ -140,8 +140,8 @@ def render_etcd_environment(inventory: Inventory, host: Host) -> dict[str, str]:
     return dict(line.split("=", 1) for line in lines if line.startswith("ETCD_"))
 
 
-def render_tls(ca_pem: str, issued: IssuedCertificate, stem: str = "tls") -> dict[str, str]:
-    return {"ca.crt": ca_pem, f"{stem}.crt": issued.certificate_pem, f"{stem}.key": issued.key_pem}
+def render_tls(ca_pem: str, issued: IssuedCertificate) -> dict[str, str]:
+    return {"ca.crt": ca_pem, "tls.crt": issued.certificate_pem, "tls.key": issued.key_pem}
 
 
 def _render(

@@ -27,7 +27,6 @@ _tls_buffer = bytearray(TLS_RECORD_BYTES)
 
 IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
-BROKEN: Final = select.EPOLLERR | select.EPOLLHUP
 
 # Not annotated, because these are C constants in compiled builds.
 _IN = select.EPOLLIN

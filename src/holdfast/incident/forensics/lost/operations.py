@@ -175,13 +175,11 @@ def _select_row_files(report: LostTransactionReport, table: str | None) -> dict[
     return {name: file for name, file in files.items() if table in (None, name)}
 
 
-async def read_salvaged_rows(
-    cluster: ClusterClient, report: LostTransactionReport, table: str | None = None
-) -> list[SalvagedRow]:
+async def read_salvaged_rows(cluster: ClusterClient, report: LostTransactionReport) -> list[SalvagedRow]:
     """Return the salvaged rows by table, in commit order. Raises the errors of `SalvageCopy`."""
     with SalvageCopy(cluster) as copy:
-        await copy.download_rows(report, table)
-        return list(copy.read_rows(report, table))
+        await copy.download_rows(report)
+        return list(copy.read_rows(report))
 
 
 async def read_script(cluster: ClusterClient, reports: Sequence[LostTransactionReport], selection: Selection) -> str:
