@@ -1,10 +1,8 @@
-"""The manual builds without broken links or pages missing from the navigation, and has a uniform layout."""
+"""The manual has a uniform layout, and CONTRIBUTING.md names only paths that exist."""
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 from tests.support.project_files import ROOT, relative
@@ -14,12 +12,6 @@ MAX_COLUMNS = 100
 _LISTS = ("index", "glossary")
 _UNBREAKABLE = re.compile(r"(?s:```.*?```)|^(?:[|<#]|!\[| {4}holdfast).*|^[ >-]*\S*(?:`[^`\n]*`\S*)?$", re.MULTILINE)
 """Code blocks, usage lines, table rows, HTML, headings, pictures, and lines of one word or code span."""
-
-
-def test_site_builds_without_warnings(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=380)
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def list_user_pages() -> list[Path]:

@@ -1,40 +1,13 @@
-"""Style rules that can be checked automatically."""
+"""Style rules that ruff does not check."""
 
 from __future__ import annotations
 
 import ast
-import os
 import re
-import subprocess
-import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.project_files import CODE_DIRS, ROOT, package_files, python_files, relative, syntax_of
-
-SOURCES = [top for top in CODE_DIRS if any((ROOT / top).rglob("*.py"))] + ["conftest.py", "holdfast"]
-
-
-def run_tool(*command: str) -> tuple[int, str]:
-    done = subprocess.run([sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, timeout=380)
-    return done.returncode, done.stdout + done.stderr
-
-
-def test_ruff_check_passes() -> None:
-    status, output = run_tool("ruff", "check", "--no-cache", "--output-format=concise", *SOURCES)
-    assert status == 0, output
-
-
-def test_files_are_formatted() -> None:
-    status, output = run_tool("ruff", "format", "--no-cache", "--check", *SOURCES)
-    assert status == 0, output
-
-
-def test_mypy_passes() -> None:
-    cache = ROOT / ".mypy_cache" if os.access(ROOT, os.W_OK) else Path(tempfile.gettempdir(), "holdfast-mypy-cache")
-    status, output = run_tool("mypy", "--no-error-summary", f"--cache-dir={cache}", *SOURCES)
-    assert status == 0, output
+from tests.support.project_files import ROOT, package_files, python_files, relative, syntax_of
 
 
 def test_independent_assignments_have_their_own_statements() -> None:

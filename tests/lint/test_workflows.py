@@ -50,6 +50,12 @@ def test_ci_script_uses_the_newest_python_of_the_matrix() -> None:
     assert f"\nnewest_python={newest}\n" in (ROOT / ".ci/run").read_text()
 
 
+def test_static_checks_run_on_every_tested_python() -> None:
+    lint = yaml.safe_load((ROOT / ".github/workflows/lint.yml").read_text())["jobs"]["lint"]
+    quick = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]["quick"]
+    assert lint["strategy"]["matrix"] == quick["strategy"]["matrix"]
+
+
 def test_issue_templates_are_forms() -> None:
     for path in (ROOT / ".github/ISSUE_TEMPLATE").iterdir():
         assert yaml.safe_load(path.read_text()).keys() >= {"name", "description", "body"}

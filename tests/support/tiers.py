@@ -27,7 +27,7 @@ QUICK_LIST = Path(__file__).parents[1] / "quick.txt"
 QUICK_PATHS = tuple(line for line in QUICK_LIST.read_text().splitlines() if line and not line.startswith("#"))
 
 _CLUSTER_TESTS = "tests/e2e/"
-_START_ORDER = (_CLUSTER_TESTS, "tests/lint/test_style.py", "tests/lint/", "tests/sim/", "tests/unit/", "")
+_START_ORDER = (_CLUSTER_TESTS, "tests/lint/", "tests/sim/", "tests/unit/", "")
 """Long groups start first, so that the workers finish together."""
 _WORKERS_MAX = 12
 """Each process needs one of the 15 slots of `tests.support.ports`."""

@@ -146,7 +146,7 @@ def runs_shop(argv: "list[str]") -> bool:
 
 def list_kinds(argv: "list[str]") -> "tuple[str, ...]":
     """Return the kinds of environment that can run the command. The first is created if none exists."""
-    if argv[:1] == ["test"]:
+    if argv[:1] in (["test"], ["lint"]):
         return (DEV,)  # a superset of the others
     if argv[:2] == ["drill", "run"] and "applications" in argv:
         return (DEV,)  # the only one with all Python frameworks of that drill

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.system.commands import LAUNCHER_SAFE_PATH
-from tests.support.launcher.fixtures import REPOSITORY, Clone
+from tests.support.launcher.fixtures import REPOSITORY, STUB_COMMAND, Clone
 
 
 def skip_without(installer: str) -> None:
@@ -63,6 +63,15 @@ def test_test_command_runs_pytest_in_repository_root(clone: Clone) -> None:
     assert outcome.invocation["cwd"] == str(clone.root)
     assert clone.run("status").invocation["prefix"] == outcome.invocation["prefix"], "the dev environment is reused"
     assert [path.name[:4] for path in clone.environments] == ["dev-"]
+
+
+def test_lint_command_uses_development_environment_and_needs_no_servers(clone: Clone) -> None:
+    (clone.root / "tools/lint.py").write_text(STUB_COMMAND)
+    outcome = clone.run("lint", "--json", "fail")
+    assert outcome.status == 3
+    assert outcome.invocation["argv"] == ["--json", "fail"]
+    assert Path(outcome.invocation["prefix"]).name.startswith("dev-")
+    assert not (clone.programs / "found").exists()
 
 
 def test_changed_lock_file_creates_new_environment(clone: Clone) -> None:
