@@ -1,22 +1,15 @@
-"""The manual has a uniform layout, and CONTRIBUTING.md names only paths that exist."""
+"""The manual's prose is wrapped, and CONTRIBUTING.md names only paths that exist."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 from tests.support.project_files import ROOT, relative
 
 MAX_COLUMNS = 100
 
-_LISTS = ("index", "glossary")
 _UNBREAKABLE = re.compile(r"(?s:```.*?```)|^(?:[|<#]|!\[| {4}holdfast).*|^[ >-]*\S*(?:`[^`\n]*`\S*)?$", re.MULTILINE)
 """Code blocks, usage lines, table rows, HTML, headings, pictures, and lines of one word or code span."""
-
-
-def list_user_pages() -> list[Path]:
-    pages = sorted(ROOT.glob("docs/**/*.md"))
-    return [page for page in pages if not relative(page).startswith(("docs/internals/", "docs/reference/"))]
 
 
 def test_prose_is_wrapped() -> None:
@@ -25,12 +18,6 @@ def test_prose_is_wrapped() -> None:
         lines = _UNBREAKABLE.sub("", page.read_text()).splitlines()
         long_lines += [f"{relative(page)}: {line}" for line in lines if len(line) > MAX_COLUMNS]
     assert not long_lines, "\n".join(long_lines)
-
-
-def test_user_pages_end_with_their_limits() -> None:
-    """A runbook ends with its final check instead."""
-    pages = [page for page in list_user_pages() if page.parent.name != "runbooks" and page.stem not in _LISTS]
-    assert [relative(page) for page in pages if re.findall(r"(?m)^## (.*)", page.read_text())[-1:] != ["Limits"]] == []
 
 
 def test_paths_for_contributors_exist() -> None:

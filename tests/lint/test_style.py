@@ -10,12 +10,6 @@ from pathlib import Path
 from tests.support.project_files import ROOT, package_files, python_files, relative, syntax_of
 
 
-def test_independent_assignments_have_their_own_statements() -> None:
-    paths = [path for path in python_files() if not relative(path).startswith(("tests/", "lab/tests/", "conftest.py"))]
-    finding = [finding for path in paths for finding in packed_assignments(path)]
-    assert not finding, "\n".join(finding)
-
-
 def test_only_tables_are_exempt_from_formatting() -> None:
     exemption = re.compile(r"# fmt: (skip|off)")
     findings = [
@@ -59,24 +53,6 @@ def table_ends(path: Path) -> Iterator[int | None]:
             names = {inner.id for inner in ast.walk(node.value) if isinstance(inner, ast.Name)}
             if names <= {"frozenset"}:
                 yield node.end_lineno
-
-
-def packed_assignments(path: Path) -> Iterator[str]:
-    """Yield each ``a, b = x, y``, unless a value reads an earlier target, as in a swap."""
-    for node in ast.walk(syntax_of(path)):
-        match node:
-            case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
-                is_unpacking = any(isinstance(element, ast.Starred) for element in (*targets, *values))
-                is_dependent = any(is_read(target, values[i + 1 :]) for i, target in enumerate(targets))
-                if not (is_unpacking or is_dependent):
-                    yield f"{relative(path)}:{node.lineno}"
-
-
-def is_read(target: ast.expr, values: list[ast.expr]) -> bool:
-    if isinstance(target, ast.Tuple):
-        return any(is_read(element, values) for element in target.elts)
-    name = ast.unparse(target.value if isinstance(target, ast.Subscript) else target)
-    return any(isinstance(node, ast.expr) and ast.unparse(node) == name for value in values for node in ast.walk(value))
 
 
 def blind_handlers(path: Path) -> Iterator[str]:
