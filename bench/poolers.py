@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,7 +26,7 @@ from holdfast_lab.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"
-START_TIMEOUT_S = 180.0  # enough for Valgrind
+START_TIMEOUT_S = 180.0
 STOP_TIMEOUT_S = 10.0
 _RELAY = Path(__file__).with_name("relay.c")
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -78,10 +77,6 @@ class Pooler:
     def cpu_s(self) -> float:
         """Return the user and system CPU time of the process and its children."""
         return sum(_cpu_s(process.pid) for process in self._process_tree())
-
-    def main_thread_cpu_s(self) -> float:
-        """Return the main thread's CPU time, at a finer resolution than clock ticks (Linux sched-stats.rst)."""
-        return int(Path(f"/proc/{self._process.pid}/schedstat").read_text().split()[0]) / 1e9
 
     def memory_bytes(self) -> int:
         """Return the unique set size (USS) of the process and its children."""
@@ -177,8 +172,8 @@ class PoolerLauncher:
         self._ports = iter_free_ports(secrets.randbelow(2**31))
         self._running: list[Pooler] = []
 
-    def start(self, name: str, pooling: str, wrapper: Sequence[str] = (), workers: int = 1) -> Pooler:
-        """Start a pooler, as the argument of the command ``wrapper`` if any, and wait until it accepts connections."""
+    def start(self, name: str, pooling: str, workers: int = 1) -> Pooler:
+        """Start a pooler and wait until it accepts connections."""
         port, api_port = ports = next(self._ports), next(self._ports)
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
@@ -197,7 +192,6 @@ class PoolerLauncher:
             for path in (directory, *directory.iterdir()):
                 os.chown(path, *owner)
         log = directory / "log"
-        command = [*wrapper, *command]
         with log.open("wb") as output:
             # Use a new session, because the kernel divides CPU time by session (sched_autogroup).
             process = subprocess.Popen(command, env=environ, stdout=output, stderr=output, start_new_session=True)

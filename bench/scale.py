@@ -18,16 +18,15 @@ import shutil
 import statistics
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import psycopg
-from failover import LOAD
 from idle import find_host_processes, measure_settled_percent, report_progress
-from rejoin import DIVERGE_S, find_rejoin_method
 
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.event import Event
 from holdfast_lab.drill.faults.machines import CrashPostgres, FreezeDatabase, FreezeScope
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
@@ -36,7 +35,7 @@ from holdfast_lab.drill.observer import NullObserver
 from holdfast_lab.drill.options import DrillOptions
 from holdfast_lab.drill.results.result import DrillResult
 from holdfast_lab.drill.runner import run_drill
-from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget
+from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 from holdfast_lab.sandbox.layout import APP_USER
 from holdfast_lab.timeouts import DrillTimeouts
 
@@ -44,6 +43,12 @@ TARGET_RATIO = 1.5
 TIMEOUT_S = 600.0
 PAGES_PER_MB = 128
 BATCH_SIZE = 100
+DIVERGE_S = 0.2
+"""Long enough for several statements per writer, but too short for failure detection."""
+LOAD = WorkloadSpec(
+    writers=6, rate_per_s=200, long_writers=6, long_transaction_ms=10, readers=0, primary_readers=3, idle=0
+)
+"""Half of the writers use transaction blocks, whose interrupted commits the proxy has to look up."""
 STALL = "Crash stall (s)"
 TOTAL_CPU = "Total, with etcd"
 COLUMNS = {
@@ -149,6 +154,13 @@ async def run_status(cluster: HostCluster) -> None:
 
 async def time_logins_ms(dsns: Iterable[str]) -> float:
     return 1000 * statistics.median([await time_s(query_value(dsn, "SELECT 1", TIMEOUT_S)) for dsn in dsns])
+
+
+def find_rejoin_method(events: Sequence[Event], node: str, epoch: int) -> str:
+    """Determine from the event log how ``node`` rejoined after ``epoch`` was opened."""
+    began = max((n for n, e in enumerate(events) if e.kind == "epoch.opened" and e.epoch == epoch), default=0)
+    kinds = [e.kind for e in events[began:] if e.source == node]
+    return "clone" if "clone.done" in kinds else "rewind" if "rewind.done" in kinds else "start"
 
 
 async def crash(cluster: HostCluster, seed: int, *, diverge: bool) -> DrillResult:

@@ -16,12 +16,15 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import json
+import random
 import statistics
 import tempfile
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
@@ -33,9 +36,10 @@ from raw_clients import raise_file_limit
 from results import COMPILED, BenchCase, BenchSample, MemorySample, percentile, to_json
 from rich.console import Console
 from rich.table import Table
-from tls_failover import FailoverSample, measure_failover, wait_until_healthy
 
-from holdfast.incident.phases import PHASES
+from holdfast.incident.phases import PHASES, compute_phase_durations
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import ETCD_NAME
 from holdfast_lab.sandbox.startup import temporary_cluster
@@ -45,9 +49,19 @@ POOL_SIZE = 20
 """The default of ``proxy.default_pool_size``."""
 SCALE = 10
 IDLE_CLIENTS = 500
+WARM_UP_S = 1.0
+TIMEOUT_S = 60.0
 _CONNECTIONS_SQL = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
 
 console = Console(stderr=True)
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverSample:
+    """One failover. The stall starts at the last acknowledgment, and the phases at the fault."""
+
+    stall_ms: float
+    phases_ms: Mapping[str, float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +82,40 @@ class ClusterSample:
     """Connections of the agents and the proxy to the idle primary, without those for replication."""
     commit_ms: Mapping[str, float]
     failovers: list[FailoverSample]
+
+
+async def wait_until_healthy(cluster: LocalCluster) -> None:
+    if not await cluster.wait_until_healthy(TIMEOUT_S):
+        raise SystemExit(f"the cluster was not healthy within {TIMEOUT_S:g} s")
+
+
+async def measure_failover(cluster: LocalCluster, number: int) -> FailoverSample:
+    """Kill the primary under load, and wait until it has rejoined so that it does not disturb the next failover."""
+    before = await cluster.read_cluster_state()
+    if before is None:
+        raise SystemExit("the DCS has no cluster state")
+    primary = before.committed.leader.node
+    workload = Workload(cluster.write_dsn, cluster.read_dsn, run_id=f"round_{number}", readers=0, idle=0)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(workload.close)
+        await workload.setup()
+        await workload.start()
+        await asyncio.sleep(WARM_UP_S + random.uniform(0, 0.5))  # vary the phase of the heartbeat
+        fault_at_ms = await cluster.kill_postgres(primary)
+        resumed = workload.history.acknowledged + 100  # more than can have been in flight
+
+        async def has_resumed() -> bool:
+            return workload.history.acknowledged >= resumed
+
+        if not await wait_until(has_resumed, TIMEOUT_S):
+            raise SystemExit(f"writes did not resume within {TIMEOUT_S:g} s")
+        await workload.stop()
+    await wait_until_healthy(cluster)
+    acknowledged_ms = workload.history.acknowledged_at_ms()
+    phases_ms = compute_phase_durations(
+        await cluster.events(), began_at_ms=fault_at_ms, epoch_before=before.epoch, acknowledged_at_ms=acknowledged_ms
+    )
+    return FailoverSample(max(b - a for a, b in pairwise(acknowledged_ms) if b > fault_at_ms), phases_ms)
 
 
 def find_agent(cluster: LocalCluster, node: str) -> psutil.Process:
@@ -211,7 +259,7 @@ async def measure_cluster(nodes: int, options: argparse.Namespace) -> ClusterSam
         commit_ms = await asyncio.to_thread(measure_commit_latency, cluster.write_dsn, options.seconds)
         failovers = []
         for number in range(1, options.failovers + 1):
-            failovers.append(await measure_failover(cluster, number, "postgres"))
+            failovers.append(await measure_failover(cluster, number))
             report_progress(f"{nodes} nodes, failover {number} of {options.failovers}: {failovers[-1].stall_ms:.0f} ms")
     return ClusterSample(nodes, idle, connections, commit_ms, failovers)
 

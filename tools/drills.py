@@ -71,7 +71,7 @@ def record_missed_targets(files: list[Path], machine: str) -> None:
 def format_missed_targets() -> str:
     table = "\n| Drill or benchmark | Measurement | Result | Control | Target | Version | Machine |\n"
     table += "|---|---|---|---|---|---|---|\n"
-    for row in sorted(read_missed_targets(), key=lambda row: (row.source.startswith("bench/"), row.source)):
+    for row in sorted(read_missed_targets(), key=lambda row: (row.source.startswith("bench"), row.source)):
         source, *cells = astuple(row)
         table += f"| `{source}` | {' | '.join(cell or '–' for cell in cells)} |\n"
     return table

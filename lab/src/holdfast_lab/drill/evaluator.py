@@ -61,24 +61,6 @@ LOST_TAIL_MS = 1000.0
 """Upper bound on the lag of an asynchronous standby on the drill's network."""
 
 
-async def check_workload(cluster: ClusterUnderTest, workload: Workload, started_ms: float) -> HistoryCheckResult:
-    """Check the history of a stopped workload against the rows on the current primary.
-
-    Raises `HoldfastError` or `psycopg.Error`.
-    """
-    cluster_state = await cluster.read_cluster_state()
-    if cluster_state is None:
-        raise HoldfastError("no cluster state found in the DCS")
-    return check_history(
-        workload.history,
-        await workload.fetch_rows(await cluster.reader_dsn(cluster_state.committed.leader.node)),
-        fault_at_ms=started_ms,
-        stopped_at_ms=workload.now_ms() if workload.stopped_at_ms is None else workload.stopped_at_ms,
-        expected_payload=workload.expected_payload,
-        first_async_writer=FIRST_ASYNC_WRITER,
-    )
-
-
 class Evaluator:
     """Collector of the observations of one run, from which it computes the result."""
 

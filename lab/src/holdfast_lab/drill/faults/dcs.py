@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from contextlib import aclosing
 from dataclasses import dataclass
 
 from holdfast.core.model.errors import DcsUnavailableError
-from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import DCS_DIR, DCS_PORT
 from holdfast_lab.drill.hosts.probes import expect_connection_result, wait_until
@@ -65,30 +63,6 @@ class StartDcs(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         await _control_members(context, "start", _get_stopped_members(context))
-
-
-@dataclass(frozen=True, slots=True)
-class MoveDcsLeader(DrillAction):
-    """Transfer of etcd's leadership. The primary's agent gives it away again after a few seconds."""
-
-    role: FaultTarget
-
-    @property
-    def description(self) -> str:
-        return f"transfer of etcd's leadership to the host of {self.role}"
-
-    async def perform(self, context: DrillContext) -> None:
-        cluster = context.host_cluster
-        node = await context.resolve_node(self.role)
-        leader_url = cluster.dcs_url(await context.resolve_node(FaultTarget.DCS_LEADER))
-        async with aclosing(EtcdMembers(cluster.settings.dcs, (leader_url,))) as client:
-            await client.transfer_leadership(next(member for member in await client.list() if member.name == node))
-
-    async def verify(self, context: DrillContext) -> str:
-        leader = await context.resolve_node(FaultTarget.DCS_LEADER)
-        if leader != await context.resolve_node(self.role):
-            raise FaultInjectionError(f"the etcd leader is on {leader}")
-        return f"the etcd leader is on {leader}"
 
 
 @dataclass(frozen=True, slots=True)

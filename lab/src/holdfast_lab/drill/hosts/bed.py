@@ -98,9 +98,7 @@ class Bed:
         path.write_text(f"#!/bin/sh\n{script}\n")
         path.chmod(0o755)
 
-    def create_host(
-        self, name: str, address: str, *, uses_tap: bool = False, has_services: bool = True, system: Path | None = None
-    ) -> Host:
+    def create_host(self, name: str, address: str, *, has_services: bool = True, system: Path | None = None) -> Host:
         """Create a host with a new disk, without booting it. `NamespaceHost` describes the addresses.
 
         With `system`, the disk is a copy of that root directory, and has only /usr/local in common with other hosts.
@@ -109,7 +107,7 @@ class Bed:
         if system is not None:
             path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
             options = replace(options, programs=(), environment={"PATH": path}, mounts_usr=False)
-        host = Host(options, name, len(self.hosts) + 1, address, uses_tap=uses_tap, region=self.region)
+        host = Host(options, name, len(self.hosts) + 1, address, region=self.region)
         self.hosts[name] = host
         if system is None:
             create_disk(host.disk, options.programs, self._service_environment)

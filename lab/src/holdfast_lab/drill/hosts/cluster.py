@@ -26,7 +26,6 @@ from holdfast.core.config.settings import NodeSettings, PoolMode, ProxySettings,
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.bed import Bed, open_bed
-from holdfast_lab.drill.hosts.delay_link import LinkDelayProcess
 from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR, Volume, mount
@@ -73,8 +72,6 @@ class HostCluster(ClusterClient):
         self.proxies = PROXY_HOSTS if PROXY_HOSTS[0] in bed.hosts else _rotate(self._initial_nodes, 1)
         """The hosts whose proxies the clients use. The first primary's is last, because most drills make it fail."""
         self.vip: str | None = json.loads((directory / "inventory.json").read_text())["vip"]
-        self.link_delay: LinkDelayProcess | None = None
-        """The control of the jitter on all links, if the cluster was created `with_link_delay`."""
         self.proxy_workers: int | None = None
         self._parameters = parameters
         self._pooling = pooling
@@ -352,7 +349,6 @@ async def host_cluster(
     separate_proxies: bool = False,
     proxy_workers: int | None = None,
     with_vip: bool = False,
-    with_link_delay: bool = False,
     with_cpu_groups: bool = False,
     home: HostCluster | None = None,
     bin_dirs: Sequence[Path] = (),
@@ -374,7 +370,7 @@ async def host_cluster(
             bed.enable_cpu_groups()
 
         def create_hosts(names: Sequence[str]) -> list[Host]:
-            return [bed.create_host(name, _get_next_address(bed), uses_tap=with_link_delay) for name in names]
+            return [bed.create_host(name, _get_next_address(bed)) for name in names]
 
         options = [f"--name={CLUSTER_NAMES[bed.region]}", *init_options]
         if home is not None:
@@ -392,9 +388,6 @@ async def host_cluster(
         cluster = HostCluster(bed, directory, parameters or {}, pooling, home)
         stack.push_async_callback(cluster.close)
         cluster.proxy_workers = proxy_workers
-        if with_link_delay:
-            links = [host.tap_link for host in bed.hosts.values() if host.tap_link is not None]
-            cluster.link_delay = stack.enter_context(contextlib.closing(LinkDelayProcess(links, 0.0, seed=1)))
         for name, volume in (volumes or {}).items():
             mount(volume, bed.hosts[name].disk)
         progress(f"booting the hosts {', '.join(bed.hosts)} (service manager: {bed.manager}) in {bed.root}")

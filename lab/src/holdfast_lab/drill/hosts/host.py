@@ -69,10 +69,8 @@ class BootOptions:
 class Host(NamespaceHost):
     """A host of a test bed. All methods block, and raise `HostEnvironmentError` if they fail."""
 
-    def __init__(
-        self, options: BootOptions, name: str, number: int, address: str, *, uses_tap: bool, region: int
-    ) -> None:
-        super().__init__(name, number, address, uses_tap=uses_tap, region=region)
+    def __init__(self, options: BootOptions, name: str, number: int, address: str, *, region: int) -> None:
+        super().__init__(name, number, address, region=region)
         self.disk = options.root / "disks" / name
         self._options = options
         self._console = options.root / f"{name}.console"
