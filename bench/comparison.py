@@ -42,7 +42,7 @@ from comparison_table import (
 from idle import report_progress
 from patroni_stack import PARAMETERS, TIMEOUT_S, PatroniPrograms, PatroniStack
 
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast_lab.drill.checks.history_checker import check_history, find_slowest_client_ms
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster

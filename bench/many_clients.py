@@ -28,7 +28,7 @@ from results import COMPILED, INTERPRETED
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError

@@ -37,7 +37,7 @@ from results import COMPILED, BenchCase, BenchSample, MemorySample, percentile, 
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.incident.phases import PHASES, compute_phase_durations
+from holdfast.features.incident.phases import PHASES, compute_phase_durations
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.sandbox.cluster import LocalCluster

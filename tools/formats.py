@@ -20,13 +20,13 @@ from pydantic.json_schema import GenerateJsonSchema
 from holdfast import __version__
 from holdfast.agent.worker import ALLOWED_METHODS
 from holdfast.api.worker import get_method_types
-from holdfast.cluster.apply.types import Declaration
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import ClientSettings, NodeSettings, ProxySettings, VipSettings, WitnessSettings
 from holdfast.core.model.compatibility import parse_release
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
-from holdfast.deploy.provision.types import Inventory
+from holdfast.features.deploy.apply.types import Declaration
+from holdfast.features.deploy.provision.types import Inventory
 from holdfast_lab.sandbox.layout import ClusterFile
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -29,17 +29,17 @@ from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.api.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import OPENAPI_PATH
-from holdfast.backup.metrics import BACKUP_METRICS
-from holdfast.cluster.apply import types as declared_types
 from holdfast.core.config.policy import NodeTags, Policy
 from holdfast.core.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.core.config.validation import Section
 from holdfast.core.model.api_version import API_PREFIX
-from holdfast.health.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
-from holdfast.health.export.rendering import ExportOptions, render_shared_files
-from holdfast.health.response.metrics import RESPONSE_METRICS
-from holdfast.health.statistics.metrics import STATISTICS_METRICS
+from holdfast.features.backup.metrics import BACKUP_METRICS
+from holdfast.features.deploy.apply import types as declared_types
+from holdfast.features.monitoring.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
+from holdfast.features.monitoring.export.rendering import ExportOptions, render_shared_files
+from holdfast.features.monitoring.response.metrics import RESPONSE_METRICS
+from holdfast.features.monitoring.statistics.metrics import STATISTICS_METRICS
 from holdfast.proxy.peers import create_peer_route
 from holdfast.proxy.session.phase import MOVES, Phase
 from holdfast.proxy.status import create_status_server

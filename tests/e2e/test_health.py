@@ -11,9 +11,9 @@ from collections.abc import Mapping
 import psutil
 import pytest
 
-from holdfast.cluster.ops.failover_check import read_forecast
-from holdfast.cluster.ops.status import ClusterStatus, read_status
-from holdfast.cluster.ops.switchover import dry_run_switchover
+from holdfast.cluster.failover_check import read_forecast
+from holdfast.cluster.status import ClusterStatus, read_status
+from holdfast.cluster.switchover import dry_run_switchover
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.etcd_gateway import build_tls_context
 from holdfast.postgres.installation import Installation

@@ -12,10 +12,10 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.cluster.cdc.operations import clear_gap, read_slots
-from holdfast.cluster.cdc.types import SlotMarker, SlotsReport
-from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
+from holdfast.cluster.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.errors import HoldfastError
+from holdfast.features.cdc.operations import clear_gap, read_slots
+from holdfast.features.cdc.types import SlotMarker, SlotsReport
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 import psycopg
 import pytest
 
+from holdfast.accounting.operations import find_outcome
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.outcome import TransactionOutcome
-from holdfast.incident.outcome.operations import find_outcome
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.processes import kill_postgres
 from tests.e2e.shared.test_lost import wait_for_rows, walsender

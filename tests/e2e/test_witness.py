@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.model.node_report import HealthState
 from holdfast.postgres.installation import Installation
 from holdfast_lab.sandbox.cluster import LocalCluster

@@ -6,10 +6,10 @@ import re
 
 from holdfast.core.model.finding_codes import CODES, GROUPS
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.features.monitoring.advisor.facts import Check
+from holdfast.features.monitoring.response.disk_rules import VOLUME_CAUSES
 from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.region_health import RegionCondition
-from holdfast.health.response.disk_rules import VOLUME_CAUSES
-from holdfast.health.tuning.advisor.facts import Check
 from tests.support.project_files import ROOT, package_files
 
 

@@ -18,7 +18,7 @@ import yaml
 from aiohttp import web
 
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
-from holdfast.health.export.operations import ExportResult, export_monitoring
+from holdfast.features.monitoring.export.operations import ExportResult, export_monitoring
 from tests.support.ports import free_port
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.change.region.operations import add_region
+from holdfast.features.region.operations import add_region
 from holdfast.postgres.installation import Installation
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.companion import open_standby_region

@@ -37,7 +37,7 @@ _NEEDRESTART_FILE = "etc/needrestart/conf.d/holdfast.conf"
 _COLLECTION_DIR = "usr/share/ansible/collections/ansible_collections/holdfast/cluster"
 _WRITE_UNITS = """
 from pathlib import Path
-from holdfast.deploy.provision.rendering import SERVICES, render_unit
+from holdfast.features.deploy.provision.rendering import SERVICES, render_unit
 for service in SERVICES:
     Path(f"holdfast-{service}.service").write_text(render_unit(service))
 """

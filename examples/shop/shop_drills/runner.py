@@ -18,7 +18,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from holdfast import __version__
 from holdfast.core.model.errors import HoldfastError
-from holdfast.incident.html.page import compile_template, read_resource, read_stylesheet, write_report_file
+from holdfast.system.html.page import compile_template, read_resource, read_stylesheet, write_report_file
 from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import StandaloneOptions
 from shop_drills.deployment import Deployment, deploy

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from holdfast.cluster.rule_descriptions import ALL_OUTCOME_RULES
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.ha.election import COORDINATION_TABLE
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast.ha.state_table import STATE_TABLE, GoalState, ObservedState
-from holdfast.incident.rule_descriptions import ALL_OUTCOME_RULES
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,12 +10,6 @@ from holdfast.api.inventory import (
     HostRequirements,
 )
 from holdfast.api.openapi import Operation
-from holdfast.backup.summary import BackupListing
-from holdfast.backup.types import JobStatus
-from holdfast.change.canary.types import TrialRequest, TrialStatus
-from holdfast.change.region.types import NodeCheck
-from holdfast.change.upgrade.in_place.types import NodeUpgradeStatus, UpgradeRequest
-from holdfast.cluster.cdc.types import SlotsReport
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.backend_waits import BackendWaits
 from holdfast.core.model.capture import CaptureManifest
@@ -33,11 +27,17 @@ from holdfast.core.model.role_lookup import ClientTrust, LoginCheck, LoginCheckR
 from holdfast.core.model.server_activity import ServerActivity
 from holdfast.core.model.server_profile import ServerProfile
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.health.checks.types import ScheduledResults
-from holdfast.health.doctor.types import HostFacts
-from holdfast.health.response.types import NodeEvidence
-from holdfast.health.tuning.statements.types import ClusterStatements
-from holdfast.incident.activity.types import CurrentSessions, StopRequest
+from holdfast.features.backup.summary import BackupListing
+from holdfast.features.backup.types import JobStatus
+from holdfast.features.canary.types import TrialRequest, TrialStatus
+from holdfast.features.cdc.types import SlotsReport
+from holdfast.features.monitoring.activity.types import CurrentSessions, StopRequest
+from holdfast.features.monitoring.checks.types import ScheduledResults
+from holdfast.features.monitoring.doctor.types import HostFacts
+from holdfast.features.monitoring.response.types import NodeEvidence
+from holdfast.features.monitoring.statements.types import ClusterStatements
+from holdfast.features.region.types import NodeCheck
+from holdfast.features.upgrade.in_place.types import NodeUpgradeStatus, UpgradeRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from holdfast.api.service import AgentContext
 from holdfast.core.model.errors import DcsUnavailableError, PostgresError, StoredStateError
 from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.core.quarantine_rules import exceeds_memory_limit, is_execution_of, is_expired, refuse_for_memory
-from holdfast.health.tuning.workload.queries import stop_statement
+from holdfast.postgres.client_sessions import stop_statement
 from holdfast.postgres.crash_attribution import MIB
 from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.instance import Instance

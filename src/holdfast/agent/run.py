@@ -12,7 +12,9 @@ from typing import assert_never
 import structlog
 from aiohttp import web
 
-from holdfast.agent import config_service, lost_proxies, major_upgrade, policy_copy
+from holdfast.accounting import service as outcome
+from holdfast.agent import activity_route as activity
+from holdfast.agent import config_service, lost_proxies, policy_copy
 from holdfast.agent.backend_waits_route import build_backend_waits_route
 from holdfast.agent.background import features as background_features
 from holdfast.agent.background.child import run_child
@@ -39,8 +41,6 @@ from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.proxy_hosts import ProxyHostService
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.region import build_region_route
-from holdfast.agent.region_config import RegionConfigCopier
-from holdfast.agent.region_lag_monitor import RegionLagMonitor
 from holdfast.agent.rehearsals import LocalServerRehearsals, RehearsalService, build_profile_route
 from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
@@ -50,16 +50,6 @@ from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
-from holdfast.backup.archiver import Archiver
-from holdfast.backup.archiver_client import EnableArchiving, WaitForArchive
-from holdfast.backup.fallback import ArchiveFallback
-from holdfast.backup.logical import set_dumping
-from holdfast.backup.seeding import Seeder
-from holdfast.backup.segments import build_segment_route
-from holdfast.change.canary import service as canary
-from holdfast.change.region import service as region_check
-from holdfast.change.upgrade.service import FenceService
-from holdfast.cluster.cdc import service as cdc
 from holdfast.core.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -69,17 +59,28 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.health.doctor import service as doctor
-from holdfast.health.response import service as response
-from holdfast.health.slo.service import GameDayService
-from holdfast.health.tuning.workload import activity
-from holdfast.health.web.site import build_site
-from holdfast.incident.forensics.capture import service as capture
-from holdfast.incident.forensics.capture.manager import CaptureCollector
-from holdfast.incident.forensics.capture.scheduler import CaptureManager
-from holdfast.incident.forensics.lost import service as lost
-from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.incident.outcome import service as outcome
+from holdfast.features.backup.archiver import Archiver
+from holdfast.features.backup.archiver_client import EnableArchiving, WaitForArchive
+from holdfast.features.backup.fallback import ArchiveFallback
+from holdfast.features.backup.logical import set_dumping
+from holdfast.features.backup.seeding import Seeder
+from holdfast.features.backup.segments import build_segment_route
+from holdfast.features.canary import service as canary
+from holdfast.features.cdc import service as cdc
+from holdfast.features.console.site import build_site
+from holdfast.features.incident.capture import service as capture
+from holdfast.features.incident.capture.manager import CaptureCollector
+from holdfast.features.incident.capture.scheduler import CaptureManager
+from holdfast.features.incident.lost import service as lost
+from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.features.monitoring.doctor import service as doctor
+from holdfast.features.monitoring.response import service as response
+from holdfast.features.region import service as region_check
+from holdfast.features.region.config_copier import RegionConfigCopier
+from holdfast.features.region.lag_monitor import RegionLagMonitor
+from holdfast.features.slo.service import GameDayService
+from holdfast.features.upgrade.in_place import service as major_upgrade
+from holdfast.features.upgrade.service import FenceService
 from holdfast.postgres.catalog_version import CatalogSampler
 from holdfast.postgres.client_backends import list_client_backends
 from holdfast.postgres.config import CONF_FILE

@@ -18,15 +18,15 @@ from pydantic import ValidationError
 
 from holdfast.api.service import WorkerEnvironment
 from holdfast.api.worker import encode_error, get_method_types
-from holdfast.change.importing.queries import Importer
-from holdfast.change.upgrade.inspection import CopySource
-from holdfast.change.upgrade.local.queries import UpgradedDatabase
-from holdfast.change.upgrade.queries import ReplicatedDatabases
-from holdfast.cluster.apply.queries import ObjectManager
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.health.tuning.advisor.fact_reader import FactReader
-from holdfast.incident.forensics.capture.repository import StoredCapture
-from holdfast.incident.forensics.reconcile.queries import KeyedTable
+from holdfast.features.deploy.apply.queries import ObjectManager
+from holdfast.features.incident.capture.repository import StoredCapture
+from holdfast.features.incident.reconcile.queries import KeyedTable
+from holdfast.features.monitoring.advisor.fact_reader import FactReader
+from holdfast.features.upgrade.importing.queries import Importer
+from holdfast.features.upgrade.inspection import CopySource
+from holdfast.features.upgrade.local.queries import UpgradedDatabase
+from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.system.resolver import ResolvingLoop

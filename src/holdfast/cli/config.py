@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.canary import canary_options, get_observation_s, print_report
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
@@ -25,12 +24,13 @@ from holdfast.cli.output import (
 )
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.hba import normalize_rule
+from holdfast.features.canary.commands import canary_options, get_observation_s, print_report
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.change.canary.operations import CanaryReport
-    from holdfast.cluster.ops.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
+    from holdfast.cluster.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
     from holdfast.core.model.cluster_config import ClusterConfig
+    from holdfast.features.canary.operations import CanaryReport
 
 _Values = tuple[dict[str, str], list[str]]
 """Parameters and HBA rules."""
@@ -216,7 +216,7 @@ def _flatten(table: dict[str, Any], prefix: str) -> dict[str, str]:
 
 
 def _read_snapshot() -> ConfigSnapshot:
-    from holdfast.cluster.ops import cluster_config
+    from holdfast.cluster import cluster_config
 
     return run_with_cluster(cluster_config.read_config)
 
@@ -228,7 +228,7 @@ def _change(
     as_json: bool,
     base: ConfigSnapshot | None = None,
 ) -> None:
-    from holdfast.cluster.ops import cluster_config
+    from holdfast.cluster import cluster_config
 
     async def change(cluster: ClusterClient) -> ConfigChangeResult | CanaryReport:
         snapshot = base or await cluster_config.read_config(cluster)
@@ -238,7 +238,7 @@ def _change(
             return await cluster_config.change_config(
                 cluster, snapshot, parameters, hba, dry_run=dry_run, progress=progress
             )
-        from holdfast.change.canary import operations, preflight
+        from holdfast.features.canary import operations, preflight
 
         make_plan = partial(preflight.plan_config_change, cluster, snapshot, parameters, hba)
         return await operations.run_canary(cluster, make_plan, progress, observation_s=observation_s, dry_run=dry_run)

@@ -222,7 +222,7 @@ def vip(config: Path, check: bool) -> None:
         refuse_root(config)
     settings = parse_settings(read_config(config), VipSettings, str(config), os.environ)
     _configure_logs(vip=str(settings.address))
-    from holdfast.deploy.vip.run import check_host, run_vip
+    from holdfast.features.deploy.vip.run import check_host, run_vip
 
     if check:
         run_async(check_host(settings))
@@ -240,7 +240,7 @@ def helper(config: Path) -> None:
     It runs as root, and does only what its file permits. `holdfast init` writes that from the key `hooks`.
     """
     _configure_logs()
-    from holdfast.deploy.privileged_service import HelperSettings, run_helper
+    from holdfast.features.deploy.privileged_service import HelperSettings, run_helper
 
     memory.finish_imports()
     with contextlib.suppress(TerminatedError):

@@ -16,7 +16,7 @@ from holdfast.core.model.errors import HostEnvironmentError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.cluster.ops.dcs_rebuild import RebuildProposal
+    from holdfast.cluster.dcs_rebuild import RebuildProposal
 
 
 @click.group()
@@ -43,7 +43,7 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
         raise click.UsageError("cannot ask for confirmation: review the plan with --dry-run, then use --yes.")
     from holdfast.api.requests import require_operator_right
-    from holdfast.cluster.ops.dcs_rebuild import apply_rebuild, propose_rebuild
+    from holdfast.cluster.dcs_rebuild import apply_rebuild, propose_rebuild
 
     async def run(cluster: ClusterClient) -> RebuildProposal:
         proposal = await propose_rebuild(cluster, frozenset(ignored))

@@ -16,8 +16,8 @@ from holdfast.core.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
+    from holdfast.cluster.event_filter import EventFilter
     from holdfast.core.model.event import Event
-    from holdfast.incident.event_filter import EventFilter
 
 _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 
@@ -69,7 +69,7 @@ def show_events(
     Events from all hosts are in causal order, even if their clocks differ. The log keeps the newest 10,000 events.
     While the DCS is unavailable, the responding agents' recent events are shown instead.
     """
-    from holdfast.incident.event_filter import EventFilter, filter_events
+    from holdfast.cluster.event_filter import EventFilter, filter_events
 
     event_filter = EventFilter(since_ms, until_ms, kinds, sources, audit)
     if follow:
@@ -91,8 +91,8 @@ def show_events(
 
 
 async def _follow(cluster: ClusterClient, event_filter: EventFilter, last: int | None, as_json: bool) -> None:
-    from holdfast.incident.event_filter import filter_events
-    from holdfast.incident.event_stream import follow_events
+    from holdfast.cluster.event_filter import filter_events
+    from holdfast.cluster.event_stream import follow_events
 
     first = True
     async for events in follow_events(cluster):
@@ -102,7 +102,7 @@ async def _follow(cluster: ClusterClient, event_filter: EventFilter, last: int |
 
 
 def _format_line(event: Event) -> str:
-    from holdfast.incident.failover_history import format_event
+    from holdfast.cluster.failover_history import format_event
 
     at = datetime.fromtimestamp(event.time_ms / 1000, UTC)
     rule = f"  [{event.rule}]" if event.rule else ""

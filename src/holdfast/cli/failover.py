@@ -32,7 +32,7 @@ def failover(target: str | None, force: bool, dry_run: bool, yes: bool, as_json:
     standby. If etcd has lost its quorum, run it as root on one surviving host, whose etcd member then continues alone.
     First make sure that the other hosts are off. If the command is interrupted, run it again.
     """
-    from holdfast.cluster.ops.failover import apply_failover, propose_failover
+    from holdfast.cluster.failover import apply_failover, propose_failover
 
     needs_confirmation = force and not (dry_run or yes)
     if needs_confirmation and (as_json or not sys.stdin.isatty()):

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from holdfast.cli.output import expand_commands
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_period, pluralize
-from holdfast.health.checks.types import HealthReport
+from holdfast.features.monitoring.checks.types import HealthReport
 
 
 def format_counts(findings: Sequence[Finding]) -> str:

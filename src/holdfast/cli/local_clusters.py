@@ -14,8 +14,8 @@ from holdfast.core.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.change.region.types import RegionResult
     from holdfast.core.config.settings import NodeSettings
+    from holdfast.features.region.types import RegionResult
 
 
 class LocalClusters:

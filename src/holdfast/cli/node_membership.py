@@ -40,8 +40,8 @@ def _build_command(operation: str) -> click.Command:
     @click.option("--no-wait", is_flag=True, help="Exit once the request is accepted. Run the command again to wait.")
     @json_option
     def command(name: str, dry_run: bool, no_wait: bool, as_json: bool, proxy: bool = False) -> None:
-        from holdfast.cluster.ops.components import remove_proxy
-        from holdfast.cluster.ops.membership import change_node, plan_node_change
+        from holdfast.cluster.components import remove_proxy
+        from holdfast.cluster.membership import change_node, plan_node_change
         from holdfast.core.model.cluster_state import NodeOperation
 
         if proxy:

@@ -54,7 +54,7 @@ def outcome(
 
     Exit with status 1 if the outcome is unknown.
     """
-    from holdfast.incident.outcome.operations import find_outcome, find_outcome_by_token
+    from holdfast.accounting.operations import find_outcome, find_outcome_by_token
 
     in_epoch = None if epoch is None else parse_epoch(epoch)
     if is_token or _XID.fullmatch(transaction) is None:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.canary import canary_options, get_observation_s, print_report
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.drain import drain_options
 from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
+from holdfast.features.canary.commands import canary_options, get_observation_s, print_report
 
 if TYPE_CHECKING:
     from holdfast.core.model.drain import DrainOptions
@@ -50,7 +50,7 @@ def restart(
     primary restarts in place before the standbys. After an interruption, run the command again to continue.
     To restart one node, use `holdfast node restart NAME`.
     """
-    from holdfast.cluster.ops.restart import abort_rolling_restart, restart_agents, restart_rolling
+    from holdfast.cluster.restart import abort_rolling_restart, restart_agents, restart_rolling
 
     if not rolling:
         raise click.UsageError("Give --rolling to restart all nodes in turn, or use `holdfast node restart NAME`.")
@@ -63,8 +63,8 @@ def restart(
     progress = StepPrinter(quiet=as_json)
     fields = {}
     if (observation_s := get_observation_s(canary, observe)) is not None:
-        from holdfast.change.canary.operations import run_canary
-        from holdfast.change.canary.preflight import plan_pending_restart
+        from holdfast.features.canary.operations import run_canary
+        from holdfast.features.canary.preflight import plan_pending_restart
 
         test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run, drain=drain)
         report = run_with_cluster(lambda cluster: test(cluster, partial(plan_pending_restart, cluster)))
@@ -97,7 +97,7 @@ def restart(
 @json_option
 def restart_one(name: str, agent: bool, dry_run: bool, force: bool, drain: DrainOptions, as_json: bool) -> None:
     """Restart PostgreSQL on one node. A primary keeps its role, and the proxies hold new statements meanwhile."""
-    from holdfast.cluster.ops.restart import restart_agents, restart_node
+    from holdfast.cluster.restart import restart_agents, restart_node
 
     progress = StepPrinter(quiet=as_json)
     if agent:

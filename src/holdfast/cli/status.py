@@ -13,7 +13,6 @@ import click
 
 from holdfast.api.procedure.rules import describe_status
 from holdfast.api.procedure.types import ProcedureState
-from holdfast.cli.backup import format_backup_status
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.health_text import format_counts, format_coverage
@@ -24,14 +23,15 @@ from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import escape_for_terminal
 from holdfast.core.model.region_health import RegionRole
-from holdfast.health.checks.types import HealthReport
+from holdfast.features.backup.commands.backup import format_backup_status
+from holdfast.features.monitoring.checks.types import HealthReport
 from holdfast.system import schedule
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from holdfast.api.client import ClusterClient
-    from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
+    from holdfast.cluster.status import ClusterStatus, NodeStatus
 
 
 @click.command()
@@ -50,7 +50,7 @@ def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
 
 
 async def _collect(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport]:
-    from holdfast.health.checks.operations import collect_findings
+    from holdfast.features.monitoring.checks.operations import collect_findings
 
     return await collect_findings(cluster)
 

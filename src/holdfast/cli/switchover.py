@@ -43,7 +43,7 @@ def switchover(
     (temporary tables, for example) is named, and loses its connection. If the standby does not receive the last WAL
     record in time, the old primary is restarted and remains primary.
     """
-    from holdfast.cluster.ops import switchover as switching
+    from holdfast.cluster import switchover as switching
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
         raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
@@ -74,7 +74,7 @@ def switchover(
 
 
 def _switch_over(target: str | None, force: bool, lose_slots: bool, drain: DrainOptions, as_json: bool) -> None:
-    from holdfast.cluster.ops.switchover import switch_over
+    from holdfast.cluster.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
     steps(f"requesting a switchover to {target or 'the most suitable standby'}")

@@ -16,9 +16,9 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.incident.activity.operations import read_current_sessions
-from holdfast.incident.activity.store import decode_slots
-from holdfast.incident.activity.types import HISTORY_PATH, STOP_PATH
+from holdfast.features.monitoring.activity.operations import read_current_sessions
+from holdfast.features.monitoring.activity.store import decode_slots
+from holdfast.features.monitoring.activity.types import HISTORY_PATH, STOP_PATH
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.console import lost_host, open_console, traffic

@@ -11,10 +11,10 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.api.requests import send_request
-from holdfast.health.tuning.advisor.advice import advise
-from holdfast.health.tuning.advisor.facts import Check
-from holdfast.health.tuning.statements.operations import read_statements
-from holdfast.health.tuning.statements.types import StatementOrder
+from holdfast.features.monitoring.advisor.advice import advise
+from holdfast.features.monitoring.advisor.facts import Check
+from holdfast.features.monitoring.statements.operations import read_statements
+from holdfast.features.monitoring.statements.types import StatementOrder
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, wait_for_events

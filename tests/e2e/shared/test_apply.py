@@ -16,10 +16,10 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.requests import send_request
-from holdfast.cluster.apply import operations
-from holdfast.cluster.apply.types import Declaration
-from holdfast.cluster.ops.cluster_config import change_config, read_config
+from holdfast.cluster.cluster_config import change_config, read_config
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.deploy.apply import operations
+from holdfast.features.deploy.apply.types import Declaration
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.apply import apply, try_apply, write_config

@@ -13,7 +13,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.model.event import Event
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast

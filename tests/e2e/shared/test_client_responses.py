@@ -13,9 +13,9 @@ from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientRespons
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.outcome import TransactionOutcome
-from holdfast.incident.forensics.lost.operations import read_lost_reports, read_script
-from holdfast.incident.forensics.lost.responses import classify_responses
-from holdfast.incident.forensics.lost.salvage.selection import Selection
+from holdfast.features.incident.lost.operations import read_lost_reports, read_script
+from holdfast.features.incident.lost.responses import classify_responses
+from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.processes import kill_postgres
 from tests.e2e.shared.test_application_token import emit_token, look_up

@@ -14,11 +14,11 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.agent.background.interface import PROCESS_NAME
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.event import Event
 from holdfast.core.model.requester import EPOCH_HEADER
-from holdfast.incident.analysis import build_incidents
+from holdfast.features.incident.analysis import build_incidents
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.console import Console, lost_host, open_console, traffic
 from tests.support.e2e.fixtures import (

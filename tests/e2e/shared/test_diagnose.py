@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from holdfast.core.model.findings import Finding
-from holdfast.health.checks.operations import collect_findings
-from holdfast.health.response.operations import diagnose
+from holdfast.features.monitoring.checks.operations import collect_findings
+from holdfast.features.monitoring.response.operations import diagnose
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, wait_until_healthy

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.cluster.ops.restart import restart_node
-from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
+from holdfast.cluster.restart import restart_node
+from holdfast.cluster.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError

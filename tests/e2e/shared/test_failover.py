@@ -9,7 +9,7 @@ import time
 import psycopg
 import pytest
 
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.model.event import Event
 from holdfast_lab.drill.observer import NullObserver
 from holdfast_lab.drill.options import DrillOptions

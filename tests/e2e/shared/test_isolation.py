@@ -13,12 +13,12 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.event import Event
-from holdfast.incident.analysis import build_incidents
-from holdfast.incident.playbook import IsolationEvidence
+from holdfast.features.incident.analysis import build_incidents
+from holdfast.features.incident.playbook import IsolationEvidence
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import APP_USER
 from tests.support.cli import runner

@@ -10,14 +10,14 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
-from holdfast.incident.forensics.lost.operations import (
+from holdfast.accounting.loss_proof import remove_duplicates
+from holdfast.features.incident.lost.operations import (
     drop_duplicate_reports,
     read_lost_reports,
     read_salvaged_rows,
     read_script,
 )
-from holdfast.incident.forensics.lost.salvage.selection import Selection
+from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.change.migrate.types import Method
+from holdfast.features.migrate.types import Method
 from holdfast.postgres.installation import Installation
 from holdfast.system.waiting import Wait
 from holdfast_lab.sandbox.cluster import LocalCluster

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -17,8 +17,8 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.event import Event
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import WatchResync
+from holdfast.features.incident.analysis import build_incidents
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.incident.analysis import build_incidents
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_until_healthy

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.health.slo.operations import read_game_days, read_slo_report
+from holdfast.features.slo.operations import read_game_days, read_slo_report
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from holdfast.cluster.ops.switchover import (
+from holdfast.cluster.switchover import (
     cancel_switchover,
     dry_run_switchover,
     read_scheduled_switchover,

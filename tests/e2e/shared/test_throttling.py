@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader

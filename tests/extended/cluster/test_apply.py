@@ -11,10 +11,10 @@ import pytest
 
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.api.requests import send_request
-from holdfast.cluster.apply.operations import apply_declaration
-from holdfast.cluster.apply.types import Declaration
-from holdfast.cluster.ops.cluster_config import read_config
+from holdfast.cluster.cluster_config import read_config
 from holdfast.core.model.errors import HoldfastError
+from holdfast.features.deploy.apply.operations import apply_declaration
+from holdfast.features.deploy.apply.types import Declaration
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.sandbox.cluster import LocalCluster

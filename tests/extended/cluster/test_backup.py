@@ -12,9 +12,9 @@ import pytest
 
 from holdfast.agent.background.interface import PROCESS_NAME
 from holdfast.api.requests import send_request
-from holdfast.backup.operations import create_backup, list_jobs
-from holdfast.backup.types import BackupKind
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.features.backup.operations import create_backup, list_jobs
+from holdfast.features.backup.types import BackupKind
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.sandbox.cluster import LocalCluster

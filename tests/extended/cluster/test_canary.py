@@ -16,9 +16,9 @@ import psycopg
 import pytest
 import tomlkit
 
-from holdfast.cluster.ops.cluster_config import read_config
-from holdfast.cluster.ops.status import read_status
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.cluster_config import read_config
+from holdfast.cluster.status import read_status
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.model.errors import HoldfastError
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait

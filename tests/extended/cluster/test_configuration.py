@@ -11,9 +11,9 @@ import psycopg
 import pytest
 import tomlkit
 
-from holdfast.cluster.ops.cluster_config import change_config, read_config
-from holdfast.cluster.ops.restart import restart_agents, restart_node, restart_rolling
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.cluster_config import change_config, read_config
+from holdfast.cluster.restart import restart_agents, restart_node, restart_rolling
+from holdfast.cluster.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.sandbox.cluster import LocalCluster

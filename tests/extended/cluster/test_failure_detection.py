@@ -14,13 +14,13 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.status import read_status
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import HealthState
-from holdfast.incident.forensics.capture.symptoms import parse_symptoms
-from holdfast.incident.operations import read_incident_log
+from holdfast.features.incident.capture.symptoms import parse_symptoms
+from holdfast.features.incident.operations import read_incident_log
 from holdfast.postgres.installation import Installation
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import remove_cluster

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.api.inventory import HOST_CHECK_PATH, HostCheck
-from holdfast.cluster.ops.membership import change_node
-from holdfast.cluster.ops.restart import restart_rolling
-from holdfast.cluster.ops.switchover import dry_run_switchover, schedule_switchover, switch_over
+from holdfast.cluster.membership import change_node
+from holdfast.cluster.restart import restart_rolling
+from holdfast.cluster.switchover import dry_run_switchover, schedule_switchover, switch_over
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import HoldfastError
 from holdfast.postgres.installation import Installation

@@ -12,8 +12,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.cluster.ops.cluster_config import read_config
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.cluster_config import read_config
+from holdfast.cluster.status import read_status
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import PROXY_NAME
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state, wait_until_healthy

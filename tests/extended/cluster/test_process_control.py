@@ -14,7 +14,7 @@ import pytest
 
 from holdfast.agent.persistent_state import STATE_FILE
 from holdfast.agent.process_control import RESTART_SIGNAL
-from holdfast.cluster.ops.restart import restart_agents, restart_rolling
+from holdfast.cluster.restart import restart_agents, restart_rolling
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import NEW_BINARIES
 from holdfast.core.model.errors import HoldfastError

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.change.region.operations import promote_region, rejoin_region, switch_regions
-from holdfast.cluster.cdc.operations import read_slots
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH
+from holdfast.features.cdc.operations import read_slots
+from holdfast.features.region.operations import promote_region, rejoin_region, switch_regions
 from holdfast.postgres.installation import Installation
 from holdfast_lab.drill.hosts.probes import fetch
 from holdfast_lab.sandbox import prerequisites

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.cluster.ops.cluster_config import read_config
+from holdfast.cluster.cluster_config import read_config
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast

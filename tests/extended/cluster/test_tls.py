@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import record_audit_event, send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast_lab.sandbox.cluster import LocalCluster

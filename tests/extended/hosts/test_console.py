@@ -15,7 +15,7 @@ from playwright.async_api import expect
 from psycopg.conninfo import make_conninfo
 
 from holdfast.api.requests import send_request
-from holdfast.incident.activity.operations import read_activity
+from holdfast.features.monitoring.activity.operations import read_activity
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import wait_until

@@ -11,9 +11,9 @@ from itertools import pairwise
 import psycopg
 import pytest
 
-from holdfast.cluster.ops.switchover import switch_over
-from holdfast.incident.operations import read_incident_log
-from holdfast.incident.outage import LostProxy, OutageBasis
+from holdfast.cluster.switchover import switch_over
+from holdfast.features.incident.operations import read_incident_log
+from holdfast.features.incident.outage import LostProxy, OutageBasis
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until

@@ -20,8 +20,8 @@ import pytest
 
 from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.model.proxy_status import VirtualAddressStatus
-from holdfast.deploy.vip.network import run_program
-from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY, identify_router
+from holdfast.features.deploy.vip.network import run_program
+from holdfast.features.deploy.vip.rules import ESTABLISHED_PRIORITY, identify_router
 from holdfast.postgres.session import ClosableConnection
 from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.host import Host, ServiceManager

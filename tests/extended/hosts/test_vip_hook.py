@@ -11,8 +11,8 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from holdfast.cli.init import init
-from holdfast.deploy.vip.network import run_program
+from holdfast.features.deploy.commands.init import init
+from holdfast.features.deploy.vip.network import run_program
 from holdfast_lab.drill.hosts.bed import open_bed
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import fetch

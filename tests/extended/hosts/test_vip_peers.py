@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager, closing
 import pytest
 import trustme
 
-from holdfast.deploy.provision.rendering import render_unit
-from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY
+from holdfast.features.deploy.provision.rendering import render_unit
+from holdfast.features.deploy.vip.rules import ESTABLISHED_PRIORITY
 from holdfast_lab.drill.hosts.bed import open_bed
 from holdfast_lab.drill.hosts.host import Host
 from tests.extended.hosts import test_vip

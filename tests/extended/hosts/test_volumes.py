@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast.deploy.privileged_service import grow_volume
-from holdfast.deploy.provision.rendering import read_default_grow_script
+from holdfast.features.deploy.privileged_service import grow_volume
+from holdfast.features.deploy.provision.rendering import read_default_grow_script
 from holdfast.postgres.snapshots import create_snapshot, list_snapshots, remove_snapshot
 from holdfast.system.helper_client import CeilingError
 from tests.support.regions import read_commands

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast.backup.engines.programs import TESTED_RELEASE
 from holdfast.dcs.etcd_version import SECURE_RELEASES, parse_version
+from holdfast.features.backup.engines.programs import TESTED_RELEASE
 from tests.support.kubernetes.image import IMAGE
 from tests.support.kubernetes.node import KubernetesNode
 

@@ -17,8 +17,8 @@ import trustme
 from click.testing import CliRunner
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from holdfast.cli.init import init
 from holdfast.core.config.connection_strings import build_connection_strings
+from holdfast.features.deploy.commands.init import init
 from holdfast_lab.drill.applications.frameworks import build_variables
 from tests.support.ports import free_port
 from tests.support.project_files import ROOT

@@ -14,13 +14,13 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.agent.subscription_service import SubscriptionService
-from holdfast.cluster.apply.objects import plan_objects
-from holdfast.cluster.apply.queries import ObjectManager
-from holdfast.cluster.apply.types import Declaration
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.features.deploy.apply.objects import plan_objects
+from holdfast.features.deploy.apply.queries import ObjectManager
+from holdfast.features.deploy.apply.types import Declaration
 from holdfast.postgres.server import Server
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.fixtures import installation, lab, template

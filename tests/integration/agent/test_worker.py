@@ -15,12 +15,12 @@ from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import WorkerEnvironment
 from holdfast.api.worker import start_worker
-from holdfast.change.upgrade.inspection import CopySource
 from holdfast.core.model.errors import ConfigurationError, PostgresError
-from holdfast.health.tuning.advisor.fact_reader import FactReader
-from holdfast.health.tuning.advisor.proposal import is_covered
-from holdfast.incident.forensics.capture.repository import StoredCapture
-from holdfast.incident.forensics.reconcile.queries import KeyedTable
+from holdfast.features.incident.capture.repository import StoredCapture
+from holdfast.features.incident.reconcile.queries import KeyedTable
+from holdfast.features.monitoring.advisor.fact_reader import FactReader
+from holdfast.features.monitoring.advisor.proposal import is_covered
+from holdfast.features.upgrade.inspection import CopySource
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.agent.routes import NODE, serve_routes

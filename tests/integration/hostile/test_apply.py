@@ -10,11 +10,11 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.cluster.apply import queries
-from holdfast.cluster.apply.objects import plan_objects
-from holdfast.cluster.apply.queries import ObjectManager
-from holdfast.cluster.apply.types import DatabaseChange, Declaration
 from holdfast.core.model.errors import ConfigurationError, PostgresError
+from holdfast.features.deploy.apply import queries
+from holdfast.features.deploy.apply.objects import plan_objects
+from holdfast.features.deploy.apply.queries import ObjectManager
+from holdfast.features.deploy.apply.types import DatabaseChange, Declaration
 from holdfast.postgres.session import connect
 from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, Connection, HostileDatabase
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab

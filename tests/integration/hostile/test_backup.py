@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.backup.data_checks import check_data
-from holdfast.backup.logical import dump_databases
-from holdfast.backup.planning import RestoreTarget
-from holdfast.backup.rescue.extraction import open_extraction
-from holdfast.backup.rescue.load import load_table, resolve_subject
-from holdfast.backup.rescue.standby import Workspace
-from holdfast.backup.rescue.types import LoadRequest, RescueRequest
-from holdfast.backup.verification import verify_backup
 from holdfast.core.model.errors import BackupError
+from holdfast.features.backup.data_checks import check_data
+from holdfast.features.backup.logical import dump_databases
+from holdfast.features.backup.planning import RestoreTarget
+from holdfast.features.backup.rescue.extraction import open_extraction
+from holdfast.features.backup.rescue.load import load_table, resolve_subject
+from holdfast.features.backup.rescue.standby import Workspace
+from holdfast.features.backup.rescue.types import LoadRequest, RescueRequest
+from holdfast.features.backup.verification import verify_backup
 from holdfast.postgres.inventory import read_inventory
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from tests.support.backup.source import Source, ignore

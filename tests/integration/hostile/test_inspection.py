@@ -17,16 +17,16 @@ from psycopg.conninfo import make_conninfo
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier
-from holdfast.health.activity.sampler import ActivitySampler
-from holdfast.health.tuning.advisor.fact_reader import FactReader
-from holdfast.health.tuning.advisor.index_rules import build_migration
-from holdfast.health.tuning.advisor.queries import suggest_index
-from holdfast.health.tuning.workload.deadlock_log import DeadlockLogReader
-from holdfast.health.tuning.workload.queries import list_client_sessions
-from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
-from holdfast.incident.forensics.reconcile.queries import KeyedTable
+from holdfast.features.incident.capture.diagnostic_snapshot import take_diagnostic_snapshot
+from holdfast.features.incident.reconcile.queries import KeyedTable
+from holdfast.features.monitoring.activity.sampler import ActivitySampler
+from holdfast.features.monitoring.advisor.fact_reader import FactReader
+from holdfast.features.monitoring.advisor.index_rules import build_migration
+from holdfast.features.monitoring.advisor.queries import suggest_index
+from holdfast.features.monitoring.workload.deadlock_log import DeadlockLogReader
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
+from holdfast.postgres.client_sessions import list_client_sessions
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect

@@ -9,14 +9,14 @@ from unittest import mock
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.change.migrate import operations
-from holdfast.change.migrate.check.rehearsal import RehearsalRequest, rehearse
-from holdfast.change.migrate.operations import MigrationTarget, open_migration
-from holdfast.change.migrate.scratch import open_scratch_server
-from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
 from holdfast.core.model.quoting import quote_literal
-from holdfast.health.tuning.advisor.index_rules import build_migration
-from holdfast.health.tuning.advisor.types import IndexProposal
+from holdfast.features.migrate import operations
+from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.features.migrate.operations import MigrationTarget, open_migration
+from holdfast.features.migrate.scratch import open_scratch_server
+from holdfast.features.migrate.types import MigrationLimits, MigrationRefusedError
+from holdfast.features.monitoring.advisor.index_rules import build_migration
+from holdfast.features.monitoring.advisor.types import IndexProposal
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.backup.source import Source, ignore
 from tests.support.dcs.cluster_client import create_client

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.health.tuning.advisor.explain import make_plan
-from holdfast.incident.forensics.reconcile.queries import KeyedTable
+from holdfast.features.incident.reconcile.queries import KeyedTable
+from holdfast.features.monitoring.advisor.explain import make_plan
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.quoting import quote_literal
-from holdfast.incident.forensics.lost.salvage.script import TRUST_OPTION
+from holdfast.features.incident.lost.salvage.script import TRUST_OPTION
 from tests.support.postgres.lab import PASSWORD, Lab
 from tests.support.postgres.recovery import build_script, commit, cut_off, fail_over, run_as, start_pair
 

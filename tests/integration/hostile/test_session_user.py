@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.health.tuning.advisor.fact_reader import FactReader
-from holdfast.health.tuning.advisor.queries import suggest_index
-from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
-from holdfast.incident.forensics.reconcile.queries import KeyedTable
+from holdfast.features.incident.capture.diagnostic_snapshot import take_diagnostic_snapshot
+from holdfast.features.incident.reconcile.queries import KeyedTable
+from holdfast.features.monitoring.advisor.fact_reader import FactReader
+from holdfast.features.monitoring.advisor.queries import suggest_index
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.postgres.durability import DurabilityCheck

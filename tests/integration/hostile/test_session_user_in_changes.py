@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.backup.data_checks import check_data
-from holdfast.backup.logical import dump_databases
-from holdfast.backup.planning import RestoreTarget
-from holdfast.backup.rescue.extraction import open_extraction
-from holdfast.backup.rescue.load import load_table, resolve_subject
-from holdfast.backup.rescue.standby import Workspace
-from holdfast.backup.rescue.types import LoadRequest, RescueRequest
-from holdfast.change.migrate.check.rehearsal import RehearsalRequest, rehearse
-from holdfast.change.upgrade.comparison import Scan
-from holdfast.change.upgrade.inspection import CopySource
-from holdfast.change.upgrade.local.queries import UpgradedDatabase
-from holdfast.change.upgrade.queries import ReplicatedDatabases
-from holdfast.cluster.apply.queries import ObjectManager
-from holdfast.cluster.apply.types import DatabaseChange
 from holdfast.core.model.errors import PostgresError
+from holdfast.features.backup.data_checks import check_data
+from holdfast.features.backup.logical import dump_databases
+from holdfast.features.backup.planning import RestoreTarget
+from holdfast.features.backup.rescue.extraction import open_extraction
+from holdfast.features.backup.rescue.load import load_table, resolve_subject
+from holdfast.features.backup.rescue.standby import Workspace
+from holdfast.features.backup.rescue.types import LoadRequest, RescueRequest
+from holdfast.features.deploy.apply.queries import ObjectManager
+from holdfast.features.deploy.apply.types import DatabaseChange
+from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.features.upgrade.comparison import Scan
+from holdfast.features.upgrade.inspection import CopySource
+from holdfast.features.upgrade.local.queries import UpgradedDatabase
+from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.event_triggers import run_without_event_triggers

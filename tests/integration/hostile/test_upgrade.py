@@ -7,14 +7,14 @@ import asyncio
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.change.upgrade.inspection import CopySource
-from holdfast.change.upgrade.node import FirstNode
-from holdfast.change.upgrade.queries import ReplicatedDatabases
-from holdfast.change.upgrade.replication import Link, find_differing_tables
-from holdfast.change.upgrade.untrusted_code import UNTRUSTED_CODE
 from holdfast.core.config.settings import ApiSettings, ClusterSettings, DcsSettings, NodeIdentity, NodeSettings
 from holdfast.core.model.errors import PostgresError
-from tests.integration.change.upgrade.test_replication import catch_up, connect_both, switch
+from holdfast.features.upgrade.inspection import CopySource
+from holdfast.features.upgrade.node import FirstNode
+from holdfast.features.upgrade.queries import ReplicatedDatabases
+from holdfast.features.upgrade.replication import Link, find_differing_tables
+from holdfast.features.upgrade.untrusted_code import UNTRUSTED_CODE
+from tests.integration.features.upgrade.test_replication import catch_up, connect_both, switch
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.postgres.hostile import Connection, HostileDatabase
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab

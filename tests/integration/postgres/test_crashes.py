@@ -16,7 +16,7 @@ from holdfast.agent.probation_memory import ProbationMemoryLimiter
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
-from holdfast.health.tuning.workload.queries import list_client_sessions
+from holdfast.postgres.client_sessions import list_client_sessions
 from holdfast.postgres.crash_attribution import EXIT_WINDOW_MS
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.lab import DEADLINE_S, Lab

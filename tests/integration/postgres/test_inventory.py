@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.change.upgrade.inspection import CopySource
-from holdfast.change.upgrade.queries import ReplicatedDatabases
 from holdfast.core.model.inventory import Tablespace
+from holdfast.features.upgrade.inspection import CopySource
+from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
 from holdfast.postgres.session import connect
 from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint

@@ -8,7 +8,7 @@ from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.health.tuning.workload.deadlock_log import parse_deadlocks
+from holdfast.features.monitoring.workload.deadlock_log import parse_deadlocks
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.crash_attribution import find_crashed_backend

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
+from holdfast.postgres.client_sessions import list_client_sessions
 from holdfast.postgres.durability import DurabilityCheck
 from holdfast.postgres.server import Server
 from tests.support.postgres.lab import PARAMETERS, Lab

@@ -15,13 +15,13 @@ import psycopg
 import pytest
 from pydantic import ValidationError
 
+from holdfast.accounting.queries import read_next_xid
 from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.health.tuning.workload.queries import list_client_sessions
-from holdfast.incident.outcome.queries import read_next_xid
 from holdfast.postgres import process, startup_sync
+from holdfast.postgres.client_sessions import list_client_sessions
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import PidFile, Postmaster, find_server_processes, read_child_titles
 from holdfast.system.disk import DiskTimeoutError

@@ -12,13 +12,13 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.change.upgrade.local.directories import RETIRED_DIR, UPGRADE_DIR
 from holdfast.core.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.features.upgrade.local.directories import RETIRED_DIR, UPGRADE_DIR
 from holdfast.postgres import instance, rejoin
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.programs import ProgramResult

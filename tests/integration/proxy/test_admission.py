@@ -15,7 +15,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.ramp import RULES, RampAction, RampRequest
 from holdfast.proxy.admission.admission import Admission

@@ -8,8 +8,8 @@ import socket
 import psycopg
 import pytest
 
+from holdfast.accounting.attribution import InterruptedTransaction, attribute_transactions
 from holdfast.core.model.client_identity import ClientIdentity, InterruptedOutcome
-from holdfast.incident.forensics.lost.attribution import InterruptedTransaction, attribute_transactions
 from holdfast.proxy.endpoint.lost_sessions import LISTED_CLIENTS_MAX, InterruptedTransactions
 from holdfast.proxy.routing.router import ServerTarget
 from tests.support.proxy.cluster import Cluster, Pair, wait_until_active

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 import trustme
 
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.proxy_protocol import V2_SIGNATURE, parse_proxy_header

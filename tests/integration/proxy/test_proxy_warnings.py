@@ -7,7 +7,7 @@ import asyncio
 import psycopg
 import pytest
 
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.proxy.run import Proxy
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, until

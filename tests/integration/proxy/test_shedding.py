@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from psycopg.errors import TooManyConnections
 
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import NO_QUORUM, DeposedLeader, NodeState
 from holdfast.core.model.event import Event

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import psycopg
 import pytest
 
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.postgres.session import ClosableConnection

@@ -12,7 +12,7 @@ import trustme
 from aiohttp import web
 from structlog.testing import capture_logs
 
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.core.model.commit_token import TokenResult, serialize_token_results

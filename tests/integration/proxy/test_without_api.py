@@ -10,7 +10,7 @@ import pytest
 from holdfast.api import proxy_status
 from holdfast.api.proxy_status import query_proxy
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.health.checks.types import HealthReport
+from holdfast.features.monitoring.checks.types import HealthReport
 from tests.support.ha.components import check_proxies
 from tests.support.proxy.cluster import Cluster
 

@@ -20,13 +20,13 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.api.cluster_move import find_unready_proxies, list_own_proxies
 from holdfast.api.procedure.hold import HoldError, hold_clients
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.model.ramp import RampAction, RampRequest
 from holdfast.core.sql.fingerprint import fingerprint
-from holdfast.deploy.vip.network import is_listening
+from holdfast.features.deploy.vip.network import is_listening
 from holdfast.proxy.admin.show_columns import TABLES
 from tests.integration.proxy.test_encryption import write_certificate
 from tests.support.dcs.cluster_client import create_client

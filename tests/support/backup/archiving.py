@@ -10,14 +10,14 @@ from typing import Any
 
 from aiohttp import web
 
-from holdfast.backup.archiver import Archiver
-from holdfast.backup.segments import build_segment_route
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.api_version import VERSION_HEADERS
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import DcsUnavailableError, PostgresError
 from holdfast.core.model.findings import Finding
+from holdfast.features.backup.archiver import Archiver
+from holdfast.features.backup.segments import build_segment_route
 from holdfast.postgres.server import Server
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait

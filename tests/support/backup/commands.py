@@ -11,8 +11,8 @@ from typing import Any
 
 import psutil
 
-from holdfast.backup.operations import read_summary
-from holdfast.backup.summary import BackupSummary
+from holdfast.features.backup.operations import read_summary
+from holdfast.features.backup.summary import BackupSummary
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S

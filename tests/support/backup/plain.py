@@ -7,8 +7,8 @@ import os
 import shutil
 from pathlib import Path
 
-from holdfast.backup.engines.programs import FETCHED_DIR
-from holdfast.backup.recovery import change_owner
+from holdfast.features.backup.engines.programs import FETCHED_DIR
+from holdfast.features.backup.recovery import change_owner
 from holdfast.postgres.programs import run_executable
 from holdfast.system.account import resolve_os_user
 from tests.support.postgres.lab import Lab

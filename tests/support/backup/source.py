@@ -11,14 +11,14 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from holdfast.backup.planning import RestoreTarget
-from holdfast.backup.recovery import Recovery, open_recovery
-from holdfast.backup.repository import Repository, create_repository
-from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.lsn import Lsn
-from holdfast.deploy.adoption.restore import describe_plan
+from holdfast.features.backup.planning import RestoreTarget
+from holdfast.features.backup.recovery import Recovery, open_recovery
+from holdfast.features.backup.repository import Repository, create_repository
+from holdfast.features.backup.restore import describe_plan
+from holdfast.features.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import format_segment_name, parse_segment_number, read_history

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.backup.engines.programs import FETCHED_DIR
+from holdfast.features.backup.engines.programs import FETCHED_DIR
 from holdfast_lab.drill.cdc.checks import Change
 from tests.support.packages import install_packages
 from tests.support.project_files import ROOT

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from holdfast.api.proxy_status import ProxyResponse
-from holdfast.cluster.ops import status
-from holdfast.cluster.ops.components import ComponentSurvey, assess_proxy
+from holdfast.cluster import status
+from holdfast.cluster.components import ComponentSurvey, assess_proxy
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.components import ProxyFacts, list_components

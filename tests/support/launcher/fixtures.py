@@ -41,7 +41,7 @@ LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> mod
 }
 FINDERS = (
     "lab/src/holdfast_lab/sandbox/inventory.py",
-    "src/holdfast/backup/engines/programs.py",
+    "src/holdfast/features/backup/engines/programs.py",
     "src/holdfast/core/model/errors.py",
     "src/holdfast/system/account.py",
     "src/holdfast/system/file_status.py",

@@ -14,10 +14,10 @@ import psycopg
 import pytest
 
 from holdfast.api.client import ClusterClient
-from holdfast.change.migrate import operations
-from holdfast.change.migrate.operations import Migration, MigrationTarget, open_migration
-from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
-from holdfast.change.migrate.types import MigrationLimits, MigrationResult
+from holdfast.features.migrate import operations
+from holdfast.features.migrate.operations import Migration, MigrationTarget, open_migration
+from holdfast.features.migrate.scratch import ScratchServer, open_scratch_server
+from holdfast.features.migrate.types import MigrationLimits, MigrationResult
 from holdfast.postgres import subscription_trigger
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client

@@ -22,7 +22,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
-from holdfast.incident.forensics.lost.service import report_lost_transactions
+from holdfast.features.incident.lost.service import report_lost_transactions
 from holdfast.postgres.config import RuntimeConfig
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import find_server_processes

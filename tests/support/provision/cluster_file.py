@@ -7,10 +7,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from holdfast.cluster.apply.parsing import parse_declaration
-from holdfast.deploy.provision.directory import write_directory
-from holdfast.deploy.provision.operations import OutputPlan, plan_output
-from holdfast.deploy.provision.rules import InitRequest
+from holdfast.features.deploy.apply.parsing import parse_declaration
+from holdfast.features.deploy.provision.directory import write_directory
+from holdfast.features.deploy.provision.operations import OutputPlan, plan_output
+from holdfast.features.deploy.provision.rules import InitRequest
 
 
 def declare_hosts(*numbers: int) -> dict[str, dict[str, str]]:

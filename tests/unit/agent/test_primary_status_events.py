@@ -11,7 +11,7 @@ from holdfast.agent import primary_status_events
 from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.core.model.node_report import HealthState, HealthStatus
 from holdfast.dcs.event_log import EventLog
-from holdfast.incident.causes import RECENT_MS
+from holdfast.features.incident.causes import RECENT_MS
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N2, TIMEOUTS, make_health
 

@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl
-from holdfast.backup.fallback import ArchiveFallback
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.features.backup.fallback import ArchiveFallback
 from holdfast.ha.observation import Observation
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N1, N2, N3, TIMEOUTS, at, peer, report

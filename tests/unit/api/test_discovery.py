@@ -11,8 +11,8 @@ from aiohttp import web
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.service import ServiceRoute
-from holdfast.cluster.ops.dcs_rebuild import propose_rebuild
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.dcs_rebuild import propose_rebuild
+from holdfast.cluster.status import read_status
 from holdfast.core.config.settings import ClientApiSettings
 from holdfast.core.model.cluster_state import (
     NO_QUORUM,

@@ -17,15 +17,15 @@ from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.service import ServiceRoute
-from holdfast.cluster.ops.components import survey_components
-from holdfast.cluster.ops.failover_check import forecast_failover, read_forecast
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.components import survey_components
+from holdfast.cluster.failover_check import forecast_failover, read_forecast
+from holdfast.cluster.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.features.monitoring.checks.types import HealthReport
+from holdfast.features.monitoring.response.operations import diagnose
 from holdfast.ha.components import describe_components
-from holdfast.health.checks.types import HealthReport
-from holdfast.health.response.operations import diagnose
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.dcs.cluster_client import create_client
@@ -143,7 +143,7 @@ async def test_status_keeps_its_data_and_is_unhealthy_if_etcd_fails_midway(monke
     cluster = create_client(MemoryDcs("main"))
     await cluster.dcs().put(KEYS.cluster_state, make_state().to_json())
     assert HealthReport(True, (await read_status(cluster)).problems).healthy
-    monkeypatch.setattr("holdfast.cluster.ops.status.list_procedures", AsyncMock(side_effect=DcsUnavailableError("")))
+    monkeypatch.setattr("holdfast.cluster.status.list_procedures", AsyncMock(side_effect=DcsUnavailableError("")))
     status = await read_status(cluster)
     assert status.primary == "n1"
     assert not HealthReport(True, status.problems).healthy

@@ -7,8 +7,8 @@ import pytest
 
 from holdfast.cli import restart
 from holdfast.cli.exit_status import report_errors
-from holdfast.cluster.ops.cluster_config import ConfigChangeResult
-from holdfast.cluster.ops.restart import StartFailureWatch
+from holdfast.cluster.cluster_config import ConfigChangeResult
+from holdfast.cluster.restart import StartFailureWatch
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity

@@ -32,7 +32,7 @@ TLS = 'tls = {ca_file = "/dev/null", cert_file = "/dev/null", key_file = "/dev/n
     [
         pytest.param(f"{START}; import holdfast.agent.run", {"holdfast.proxy", "holdfast.cli.status"}, id="agent"),
         pytest.param(f"{START}; import holdfast.proxy.process", {"holdfast.agent", "psycopg"}, id="proxy"),
-        pytest.param(f"{START}; import holdfast.deploy.vip.run", {"aiohttp", "psycopg"}, id="vip"),
+        pytest.param(f"{START}; import holdfast.features.deploy.vip.run", {"aiohttp", "psycopg"}, id="vip"),
         pytest.param(
             "import holdfast.postgres.lease_watchdog", {"aiohttp", "click", "psycopg", "pydantic"}, id="lease"
         ),

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.cli.restore import read_backup_settings
 from holdfast.core.config.settings import NodeSettings, parse_client_settings, parse_settings
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.backup.commands.restore import read_backup_settings
 
 CLIENT = 'dcs.endpoints = ["http://etcd:2379"]\napi.token_file = "/token"\n'
 AGENT = f"""{CLIENT}api.port = 8008

@@ -11,17 +11,17 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast.cli.adoption import adopt, release
-from holdfast.cli.backup import list_backups
-from holdfast.cli.check import setup
 from holdfast.cli.cluster_lookup import read_client_settings
 from holdfast.cli.daemons import agent, helper, proxy, vip, witness
 from holdfast.cli.dcs import member
-from holdfast.cli.migrate_check import Rehearser
-from holdfast.cli.restore import restore
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.dcs import local_member
 from holdfast.dcs.etcd_gateway import build_tls_context
+from holdfast.features.adopt.commands import adopt, release
+from holdfast.features.backup.commands.backup import list_backups
+from holdfast.features.backup.commands.restore import restore
+from holdfast.features.migrate.commands.check import Rehearser
+from holdfast.features.monitoring.commands.check import setup
 from holdfast.system import account
 from holdfast.system.files import read_secret
 from holdfast.system.security.pki import CertificateAuthority

@@ -14,12 +14,12 @@ from holdfast.cli import _COMMANDS, main
 from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
-from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
+from holdfast.cluster.status import ClusterStatus, NodeStatus
 from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.health.checks.types import HealthReport
+from holdfast.features.monitoring.checks.types import HealthReport
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")

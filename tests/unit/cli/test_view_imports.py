@@ -26,5 +26,5 @@ def test_view_contacts_the_cluster_without_heavy_modules(command: str, tmp_path:
     arguments = [sys.executable, "-c", _SCRIPT, *command.split(), "--config", str(config)]
     done = subprocess.run(arguments, capture_output=True, text=True, check=False)
     assert "could not find cluster main" in done.stderr
-    heavy = {"psycopg", "pygments", "jinja2", "cryptography", "holdfast.health.tuning.advisor.facts"}
+    heavy = {"psycopg", "pygments", "jinja2", "cryptography", "holdfast.features.monitoring.advisor.facts"}
     assert heavy.intersection(done.stdout.split()) == set()

@@ -9,12 +9,12 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli import main
-from holdfast.cluster.apply.parsing import parse_declaration
-from holdfast.cluster.apply.rules import compare_policy
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.node_report import NodeReport
+from holdfast.features.deploy.apply.parsing import parse_declaration
+from holdfast.features.deploy.apply.rules import compare_policy
 from holdfast.ha.dcs_rebuild import PolicyCopy
 from tests.support.ha.builders import N2, report
 

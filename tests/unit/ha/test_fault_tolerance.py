@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.cluster.ops.status import is_healthy
+from holdfast.cluster.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.components import Component, ComponentKind, ProxyHost

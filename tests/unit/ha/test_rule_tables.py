@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from holdfast.cluster.rule_descriptions import describe_rule
 from holdfast.ha.rules import NODE_RULES
-from holdfast.incident.rule_descriptions import describe_rule
 from holdfast_lab.rule_tables import list_rules, render_state_diagram
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "protocol.md"

@@ -14,7 +14,7 @@ from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.model.cluster_state import NODE_NAME, Member, Quorum
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.server_view import Upstream
-from holdfast.deploy.adoption.restored_configuration import convert_backup_files
+from holdfast.features.backup.restored_configuration import convert_backup_files
 from holdfast.postgres.config import (
     BARRIER,
     STRIPPED_SETTINGS,

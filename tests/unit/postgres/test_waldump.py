@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.accounting.token_queries import parse_committed_xids
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.commit_token import TokenMessage
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts
 from holdfast.core.model.lsn import Lsn
-from holdfast.incident.outcome.token_queries import parse_committed_xids
 from holdfast.postgres.wal.waldump import DivergentWalParser, LookBack, parse_application_token, parse_commit_marker
 
 T = "1663/5/16384"

@@ -20,8 +20,8 @@ from holdfast_lab.sandbox.upgrade import create_target, retire
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.change.region.types import RegionResult
     from holdfast.core.config.settings import NodeSettings
+    from holdfast.features.region.types import RegionResult
 
 
 class SandboxClusters(LocalClusters):
@@ -49,7 +49,7 @@ class SandboxClusters(LocalClusters):
     async def create_restore_target(
         self, directory: Path, *, nodes: int, tls: bool, major: int | None
     ) -> AsyncIterator[NodeSettings]:
-        from holdfast.deploy.adoption.restore import RestoreInProgressError
+        from holdfast.features.backup.restore import RestoreInProgressError
 
         layout = ClusterLayout.from_directory(directory)
         existed = layout.root.is_dir()
@@ -90,7 +90,7 @@ class SandboxClusters(LocalClusters):
     async def add_region(
         self, home: ClusterClient, name: str | None, progress: Callable[[str], None], *, dry_run: bool
     ) -> RegionResult:
-        from holdfast.change.region.operations import add_region
+        from holdfast.features.region.operations import add_region
 
         if not isinstance(home, LocalCluster):
             return await super().add_region(home, name, progress, dry_run=dry_run)

@@ -122,7 +122,7 @@ async def _stop_one(layout: ClusterLayout, steps: StepPrinter) -> bool:
 
 async def _archive_before_shutdown(cluster: LocalCluster) -> str | None:
     """Archive the current segment if the cluster archives WAL. Return the reason if that fails or takes too long."""
-    from holdfast.backup.operations import create_restore_point
+    from holdfast.features.backup.operations import create_restore_point
 
     archives = [
         report.archive or report.second_archive for report in (await cluster.fetch_reports()).values() if report

@@ -15,9 +15,9 @@ from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_duration
-from holdfast.incident.analysis import build_incidents
-from holdfast.incident.forensics.lost.operations import read_loss_assessment, read_lost_reports
-from holdfast.incident.phases import compute_phase_durations
+from holdfast.features.incident.analysis import build_incidents
+from holdfast.features.incident.lost.operations import read_loss_assessment, read_lost_reports
+from holdfast.features.incident.phases import compute_phase_durations
 from holdfast_lab.drill.checks.history_checker import (
     STALL_MS,
     HistoryCheckResult,

@@ -13,12 +13,12 @@ from typing import Final
 import psycopg
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.model.errors import HoldfastError
-from holdfast.health.slo.operations import read_game_days, read_slo_report, start_game_day, wait_for_game_day
-from holdfast.health.slo.types import GameDay, GameDayResult, GameDayTrigger
-from holdfast.incident.operations import read_incident_log
+from holdfast.features.incident.operations import read_incident_log
+from holdfast.features.slo.operations import read_game_days, read_slo_report, start_game_day, wait_for_game_day
+from holdfast.features.slo.types import GameDay, GameDayResult, GameDayTrigger
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.cdc.scenario import wait_for_primary

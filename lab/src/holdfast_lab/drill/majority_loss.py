@@ -13,10 +13,10 @@ from typing import Final
 
 import psycopg
 
+from holdfast.accounting.loss_proof import remove_duplicates
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.etcd_members import EtcdMembers, find_endpoints
-from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
 from holdfast.postgres.session import connect
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until

@@ -17,7 +17,7 @@ from rich.text import Text
 
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_count, format_duration
-from holdfast.incident.phases import PHASES, find_phase_end_times
+from holdfast.features.incident.phases import PHASES, find_phase_end_times
 from holdfast_lab.drill.load.workload import WorkloadCounters
 from holdfast_lab.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast_lab.drill.results.result import DrillResult

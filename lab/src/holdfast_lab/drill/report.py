@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from holdfast import __version__
+from holdfast.cluster.failover_history import format_event_with_kind
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_count, format_duration
-from holdfast.incident.failover_history import format_event_with_kind
-from holdfast.incident.html.page import (
+from holdfast.features.incident.phases import PHASE_DESCRIPTIONS
+from holdfast.system.html.page import (
     compile_template,
     read_chart_script,
     read_resource,
@@ -19,7 +20,6 @@ from holdfast.incident.html.page import (
     read_uplot_stylesheet,
     write_report_file,
 )
-from holdfast.incident.phases import PHASE_DESCRIPTIONS
 from holdfast_lab.drill.overload.compare import LEAD_IN_S, OverloadComparison
 from holdfast_lab.drill.overload.summary import build_time_series
 from holdfast_lab.drill.results.result import CriticalClientStats, DrillResult, WriteStats

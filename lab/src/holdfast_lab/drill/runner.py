@@ -14,7 +14,7 @@ import structlog
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.event import Event
-from holdfast.incident.phases import find_phase_end_times
+from holdfast.features.incident.phases import find_phase_end_times
 from holdfast_lab.drill.checks.false_alarms import watch_for_false_alarms
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.errors import FaultInjectionError

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.faults.machines import BootAllHosts, WaitForQuorumSize, WaitUntilHealthy, postgres_address
 from holdfast_lab.drill.hosts.probes import expect_connection_result

@@ -14,7 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from holdfast.backup.engines.programs import (
+from holdfast.core.model.errors import HoldfastError
+from holdfast.dcs.etcd_version import TESTED_SERIES
+from holdfast.features.backup.engines.programs import (
     FETCHED_DIR,
     TESTED_RELEASE,
     find_pgbackrest_problem,
@@ -22,8 +24,6 @@ from holdfast.backup.engines.programs import (
     format_release,
     read_pgbackrest_release,
 )
-from holdfast.core.model.errors import HoldfastError
-from holdfast.dcs.etcd_version import TESTED_SERIES
 from holdfast.postgres.installation import Installation, find_default_installation, inspect_bin_dir
 from holdfast_lab.sandbox.etcd_installation import find_etcd
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import aiohttp
 
-from holdfast.backup.engines.programs import find_program
-from holdfast.backup.store import open_store
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, HostEnvironmentError
+from holdfast.features.backup.engines.programs import find_program
+from holdfast.features.backup.store import open_store
 from holdfast.system.files import make_directory, write_durably
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast_lab.sandbox.layout import LOOPBACK

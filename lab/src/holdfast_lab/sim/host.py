@@ -23,8 +23,8 @@ from holdfast.core.model.event import HlcTimestamp
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.event_log import EventLog
+from holdfast.features.incident.capture.scheduler import CaptureManager
 from holdfast.ha.growth import MemberAnnouncement
-from holdfast.incident.forensics.capture.scheduler import CaptureManager
 from holdfast_lab.sim.data_directory import SimulatedDataDirectory
 from holdfast_lab.sim.dcs import SimulatedDcsClient
 from holdfast_lab.sim.environment import CLUSTER, Environment

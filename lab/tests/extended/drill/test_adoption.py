@@ -10,8 +10,8 @@ import pytest
 
 from holdfast.api.client import ClusterClient
 from holdfast.core.config.settings import NodeSettings, parse_client_settings, parse_settings
-from holdfast.deploy.adoption.adopt import plan_adoption
-from holdfast.deploy.adoption.queries import open_server
+from holdfast.features.adopt.adopt import plan_adoption
+from holdfast.features.adopt.queries import open_server
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.system.commands import LAUNCHER_SAFE_PATH
 from holdfast_lab.drill.adoption.hosts import NODES, Hosts, open_hosts

@@ -9,7 +9,7 @@ import pytest
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult, TupleCounts
 from holdfast.core.model.lsn import Lsn
-from holdfast.incident.forensics.lost.operations import SalvagedRow
+from holdfast.features.incident.lost.operations import SalvagedRow
 from holdfast_lab.drill.checks.lost_transactions import (
     LossComparison,
     compare,

@@ -6,7 +6,7 @@ import json
 from datetime import UTC, datetime
 
 from holdfast.core.model.event import Event
-from holdfast.incident.phases import PHASES, compute_phase_durations
+from holdfast.features.incident.phases import PHASES, compute_phase_durations
 from holdfast_lab.drill.results.result import (
     DrillClusterInfo,
     DrillConnectionStats,

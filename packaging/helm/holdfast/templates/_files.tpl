@@ -169,7 +169,7 @@ proxy:
 {{ toJson $declaration }}
 {{- end }}
 
-{{/* The input of the Jobs: see `Release` in holdfast.deploy.kubernetes.types. */}}
+{{/* The input of the Jobs: see `Release` in holdfast.features.deploy.kubernetes.types. */}}
 {{- define "holdfast.release" -}}
 name: {{ quote (include "holdfast.fullname" .) }}
 instance: {{ quote .Release.Name }}

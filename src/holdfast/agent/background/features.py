@@ -10,24 +10,24 @@ from holdfast.agent.background.child import BackgroundServices
 from holdfast.agent.background.context import BackgroundContext
 from holdfast.agent.background.interface import BackgroundReport, SetDumping
 from holdfast.agent.inventory_routes import build_inventory_routes
+from holdfast.api.collector import Collector, SectionSource
 from holdfast.api.service import ServiceRoute
-from holdfast.backup import jobs
-from holdfast.backup import service as backup
-from holdfast.backup.archiver_client import ArchiverClient
-from holdfast.backup.configuration_recorder import ConfigurationRecorder
-from holdfast.backup.rescue import service as rescue
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.health.activity import service as activity
-from holdfast.health.checks import service as checks
-from holdfast.health.collector_process import Collector, SectionSource
-from holdfast.health.statistics.service import StatisticsService
-from holdfast.health.tuning.advisor.service import IndexAdvisor
-from holdfast.health.tuning.statements import service as statements
-from holdfast.health.tuning.workload.deadlock_service import DeadlockMonitor
-from holdfast.health.tuning.workload.service import ClassLimitEnforcer
-from holdfast.health.web.collector import LocalCollector
-from holdfast.health.web.service import ConsoleService
+from holdfast.features.backup import jobs
+from holdfast.features.backup import service as backup
+from holdfast.features.backup.archiver_client import ArchiverClient
+from holdfast.features.backup.configuration_recorder import ConfigurationRecorder
+from holdfast.features.backup.rescue import service as rescue
+from holdfast.features.console.collector import LocalCollector
+from holdfast.features.console.service import ConsoleService
+from holdfast.features.monitoring.activity import service as activity
+from holdfast.features.monitoring.advisor.service import IndexAdvisor
+from holdfast.features.monitoring.checks import service as checks
+from holdfast.features.monitoring.statements import service as statements
+from holdfast.features.monitoring.statistics.service import StatisticsService
+from holdfast.features.monitoring.workload.deadlock_service import DeadlockMonitor
+from holdfast.features.monitoring.workload.service import ClassLimitEnforcer
 from holdfast.postgres.instance import Instance
 from holdfast.system.security.tokens import Tokens
 

@@ -13,8 +13,6 @@ from typing import Final, Generic, TypeVar
 
 from pydantic import JsonValue
 
-from holdfast.backup.archiver import ArchiverView
-from holdfast.backup.archiver_client import EnableArchiving, WaitForArchive
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.model.archive import DelayedStandbyReport
@@ -24,6 +22,8 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.retention import RetentionSetting
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.features.backup.archiver import ArchiverView
+from holdfast.features.backup.archiver_client import EnableArchiving, WaitForArchive
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.system.shared_value import SharedValue
@@ -101,7 +101,7 @@ class BackgroundReport:
 
 @dataclass(frozen=True, slots=True)
 class SetDumping:
-    """A call of `holdfast.backup.logical.set_dumping`, because only the agent writes the server's configuration."""
+    """A call of `holdfast.features.backup.logical.set_dumping`, because only the agent writes the server's configuration."""
 
     is_dumping: bool
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from holdfast.change.region.operations import promote_region
-from holdfast.cluster.ops.status import ClusterStatus, read_status
+from holdfast.cluster.status import ClusterStatus, read_status
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.findings import Severity
-from holdfast.health.response.operations import diagnose
-from holdfast.incident.operations import read_incident_log
+from holdfast.features.incident.operations import read_incident_log
+from holdfast.features.monitoring.response.operations import diagnose
+from holdfast.features.region.operations import promote_region
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.console import open_console

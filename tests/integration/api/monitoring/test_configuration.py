@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.health.export.operations import export_monitoring
+from holdfast.features.monitoring.export.operations import export_monitoring
 from holdfast.system.security.pki import CertificateAuthority
 from tests.support.monitoring import TOPOLOGY, export, fetch_json, run_program, run_server, run_webhook, wait_until
 from tests.support.ports import free_port

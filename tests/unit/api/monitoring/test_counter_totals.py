@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.health.statistics.metrics import CounterTotals, Reading
+from holdfast.features.monitoring.statistics.metrics import CounterTotals, Reading
 
 
 def test_total_only_increases_if_databases_are_created_reset_or_dropped() -> None:

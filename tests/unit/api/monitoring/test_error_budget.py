@@ -16,12 +16,12 @@ from holdfast.api.monitoring.error_budget import (
     SloReport,
     build_slo_report,
 )
-from holdfast.cli.slo import format_slo_report
 from holdfast.core.config.policy import DEFAULT_POLICY, LATENCY_OBJECTIVES_MS, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.dcs.clock import HybridClock
+from holdfast.features.slo.commands import format_slo_report
 from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 
 KEYS = DcsKeys("shop")

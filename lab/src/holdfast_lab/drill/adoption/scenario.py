@@ -13,8 +13,8 @@ from typing import Final
 import psycopg
 
 from holdfast.api.client import ClusterClient
-from holdfast.cluster.cdc.operations import read_slots
 from holdfast.core.config.settings import parse_client_settings
+from holdfast.features.cdc.operations import read_slots
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import NODES, Hosts, open_hosts, wait_for
 from holdfast_lab.drill.adoption.sources import HandBuiltCluster, PatroniCluster, SourceCluster

@@ -14,7 +14,7 @@ from typing import Final
 
 import aiohttp
 
-from holdfast.deploy.adoption.files import format_settings
+from holdfast.features.adopt.files import format_settings
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast_lab.drill.adoption.hosts import ADDRESSES, NODES, Hosts, wait_for

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from holdfast.api.requests import send_request
-from holdfast.backup.recovery import open_isolated_server
 from holdfast.core.model.archive import ArchiveState
+from holdfast.features.backup.recovery import open_isolated_server
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.system.account import resolve_os_user

@@ -14,12 +14,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from holdfast.backup.archived_wal import read_archive
-from holdfast.backup.repository import list_clusters, open_repository
-from holdfast.backup.store import ObjectStore, open_store
-from holdfast.change.migrate.types import MigrationState
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.config.settings import BackupSettings
+from holdfast.features.backup.archived_wal import read_archive
+from holdfast.features.backup.repository import list_clusters, open_repository
+from holdfast.features.backup.store import ObjectStore, open_store
+from holdfast.features.migrate.types import MigrationState
 from holdfast_lab.drill.backup.context import BackupDrill, BackupDrillContext
 from holdfast_lab.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast_lab.drill.errors import FaultInjectionError

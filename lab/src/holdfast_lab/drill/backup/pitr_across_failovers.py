@@ -13,7 +13,7 @@ from typing import Final
 import psycopg
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
+from holdfast.cluster.switchover import dry_run_switchover, switch_over
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.adoption.hosts import wait_for

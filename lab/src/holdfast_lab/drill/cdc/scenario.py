@@ -17,9 +17,9 @@ import psycopg
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import send_request
-from holdfast.cluster.cdc.operations import read_slots
-from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
+from holdfast.cluster.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.errors import HoldfastError
+from holdfast.features.cdc.operations import read_slots
 from holdfast.system.account import resolve_os_user
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import wait_for

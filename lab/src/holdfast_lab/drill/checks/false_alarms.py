@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from holdfast.api.client import ClusterClient
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.ha.repair_ladder import REPAIR_EVENT
 from holdfast.system.tasks import cancel_and_wait
 

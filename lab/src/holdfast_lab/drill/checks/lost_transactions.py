@@ -14,10 +14,10 @@ from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.model.lost_transactions import LostTransactionReport
-from holdfast.incident.forensics.lost import operations
-from holdfast.incident.forensics.lost.salvage.script import TRUST_OPTION
-from holdfast.incident.forensics.lost.salvage.selection import Selection
-from holdfast.incident.forensics.lost.types import RowValues
+from holdfast.features.incident.lost import operations
+from holdfast.features.incident.lost.salvage.script import TRUST_OPTION
+from holdfast.features.incident.lost.salvage.selection import Selection
+from holdfast.features.incident.lost.types import RowValues
 from holdfast_lab.drill.checks.history_checker import WriteId
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.load.history import ClientHistory, WriteOutcome

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import psycopg
 
-from holdfast.cluster.ops.cluster_config import change_config, read_config
-from holdfast.cluster.ops.restart import restart_rolling
+from holdfast.cluster.cluster_config import change_config, read_config
+from holdfast.cluster.restart import restart_rolling
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.scenario import DrillAction, DrillContext

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from holdfast.cluster.ops.membership import change_node, plan_node_change
+from holdfast.cluster.membership import change_node, plan_node_change
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.errors import FaultInjectionError

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import psycopg
 
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.switchover import switch_over
+from holdfast.cluster.switchover import switch_over
 from holdfast.core.config.policy import Durability
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError

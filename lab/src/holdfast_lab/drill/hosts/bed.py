@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from holdfast.backup.engines.programs import FETCHED_DIR, find_program
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.features.backup.engines.programs import FETCHED_DIR, find_program
 from holdfast.postgres.installation import (
     ENVIRONMENT_VARIABLE,
     Installation,

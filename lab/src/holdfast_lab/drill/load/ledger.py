@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import psycopg
 from psycopg import sql
 
-from holdfast.incident.forensics.lost.types import RowValues
+from holdfast.features.incident.lost.types import RowValues
 from holdfast_lab.drill.load.client import Connection, Pacer, WorkloadClient, WorkloadContext, classify_error
 from holdfast_lab.drill.load.history import WriteOutcome
 

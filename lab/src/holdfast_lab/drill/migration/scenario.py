@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import psycopg
 
-from holdfast.change.migrate.types import PREFIX
+from holdfast.features.migrate.types import PREFIX
 from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import HOLDFAST, wait_for

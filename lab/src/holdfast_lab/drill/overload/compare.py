@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.api.requests import send_request
-from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.status import read_status
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.faults.machines import wait_for_recovery

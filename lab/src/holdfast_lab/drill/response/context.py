@@ -13,7 +13,7 @@ import psycopg
 
 from holdfast.api.requests import send_request
 from holdfast.core.model.first_response import IncidentKind
-from holdfast.health.response.operations import diagnose
+from holdfast.features.monitoring.response.operations import diagnose
 from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.hosts.cluster import HostCluster

@@ -8,11 +8,11 @@ from pathlib import Path
 import structlog
 
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
-from holdfast.incident.activity.operations import read_activity_before
-from holdfast.incident.html.page import write_report_file
-from holdfast.incident.operations import IncidentLog, read_incident_log
-from holdfast.incident.outage import Outage, OutageBasis
-from holdfast.incident.report import render_incident_html
+from holdfast.features.incident.operations import IncidentLog, read_incident_log
+from holdfast.features.incident.outage import Outage, OutageBasis
+from holdfast.features.incident.report import render_incident_html
+from holdfast.features.monitoring.activity.operations import read_activity_before
+from holdfast.system.html.page import write_report_file
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.sandbox.cluster import LocalCluster

@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeFloat
 
 from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.event import Event
-from holdfast.incident.phases import PHASES
+from holdfast.features.incident.phases import PHASES
 from holdfast_lab.drill.results.measurement import Measurement
 
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from holdfast.cluster.cdc.operations import read_slots
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.features.cdc.operations import read_slots
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.host import Host

@@ -13,7 +13,7 @@ from typing import Final
 import psycopg
 
 from holdfast.core.model.errors import HoldfastError
-from holdfast.incident.analysis import build_incidents
+from holdfast.features.incident.analysis import build_incidents
 from holdfast.postgres.session import connect
 from holdfast.system.cgroups import list_groups
 from holdfast.system.priority import Subgroup

@@ -1,1 +1,0 @@
-"""Planned changes: migrations, major upgrades, canary tests and moves between regions."""

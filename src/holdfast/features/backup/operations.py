@@ -1,0 +1,280 @@
+"""Operator functions for backups, which act through the DCS and the agents."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from types import NoneType
+from typing import TypeVar
+
+from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError, retry_on_timeout
+from holdfast.api.client import ClusterClient
+from holdfast.api.inventory import (
+    fetch_unlogged_relations,
+)
+from holdfast.core.config.timeouts import (
+    BACKUP_LISTING_TIMEOUT_MS,
+    DUMP_CATCH_UP_TIMEOUT_S,
+    JOB_REQUEST_TIMEOUT_MS,
+)
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
+    BackupError,
+    ConfigurationError,
+    DcsUnavailableError,
+    StoredStateError,
+)
+from holdfast.core.model.json_record import get_adapter
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.quoting import format_name
+from holdfast.core.model.replication_progress import QuorumProgress
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.features.backup.rules import plan_expiry
+from holdfast.features.backup.summary import BackupListing, BackupStatus, BackupSummary, ExpiryPlan, build_status
+from holdfast.features.backup.types import (
+    JOB_PATH,
+    LISTING_PATH,
+    UNLOGGED_ON_STANDBY,
+    BackupKind,
+    BackupRecord,
+    BackupRequest,
+    JobKind,
+    JobProgress,
+    JobStatus,
+    VerificationRecord,
+)
+from holdfast.system.waiting import Wait
+
+T = TypeVar("T")
+MAX_RESTORE_POINT_BYTES = 63
+
+
+async def run_job(
+    cluster: ClusterClient, node: str, kind: str, request: object, result_type: type[T], progress: JobProgress
+) -> T:
+    """Run a job on ``node``, or attach to an identical one on any node, and return its result.
+
+    A conflicting job is waited for. Cancelling this call does not end the job. ``progress`` receives each change of
+    the phase or its completed fraction. Raises `BackupError` if the job fails, and `AgentUnavailableError`.
+    """
+    parameters = get_adapter(type(request)).dump_python(request, mode="json")
+    while True:
+        try:
+            job = await _call(cluster, node, "POST", {"kind": kind}, parameters)
+        except AgentUnavailableError as error:
+            raise AgentUnavailableError(f"could not use the agent of {node}: {error}. See `holdfast status`") from error
+        if (job.kind, job.parameters) != (kind, parameters):
+            progress(f"waiting for the {job.kind} on {job.node} (`holdfast backup cancel` ends it)", None)
+            wait = Wait(None)
+            while job in await list_jobs(cluster):
+                await wait.pause()
+            continue
+        last = await _follow_job(cluster, job, progress)
+        if last is None and job.node != node:  # only the lock of a failed node was left
+            continue
+        if last is None or not last.is_finished:
+            raise BackupError(
+                f"the {kind} was interrupted: the agent of {job.node} has failed or was restarted. "
+                "See `holdfast status`, and run the command again"
+            )
+        if last.error is not None:
+            raise (ConfigurationError if last.is_refused else BackupError)(last.error)
+        result: T = get_adapter(result_type).validate_python(last.result)
+        return result
+
+
+async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: JobProgress) -> JobStatus | None:
+    """Return the last status that the job's agent has reported, once the job has ended or has lost its lock."""
+    last = None
+    wait = Wait(None)  # the job's lock is the sign of life
+    while last is None or not last.is_finished:
+        try:
+            previous = last
+            last = await retry_on_timeout(lambda: _call(cluster, job.node, "GET", {"id": job.id}))
+            if previous is None or (previous.phase, previous.fraction) != (last.phase, last.fraction):
+                progress(last.phase, last.fraction)
+        except BackupError:
+            break
+        except AgentUnavailableError as error:
+            if job not in await list_jobs(cluster):
+                if last is not None and isinstance(error, AgentTimeoutError):
+                    raise AgentTimeoutError(
+                        f"the state of the {job.kind} is unknown: the agent of {job.node} does not respond. "
+                        "See `holdfast status`, and run the command again"
+                    ) from error
+                break
+        if last is None or not last.is_finished:
+            await wait.pause()
+    return last
+
+
+async def list_jobs(cluster: ClusterClient) -> list[JobStatus]:
+    """Return the running jobs as they were when they started."""
+    snapshot = await cluster.dcs().list(DcsKeys(cluster.name).backup_jobs)
+    return [JobStatus.from_json(entry.value) for entry in snapshot.entries]
+
+
+async def _has_job(cluster: ClusterClient, repo: int) -> bool:
+    return any(job.repository == repo for job in await list_jobs(cluster))
+
+
+async def cancel_jobs(cluster: ClusterClient) -> list[JobStatus]:
+    """Cancel the running jobs, and return them."""
+    return [await _call(cluster, job.node, "DELETE", {"id": job.id}) for job in await list_jobs(cluster)]
+
+
+async def _call(
+    cluster: ClusterClient, node: str, method: str, query: dict[str, str], body: object = None
+) -> JobStatus:
+    client = cluster.agent_client(node)
+    return await client.call(method, JOB_PATH, JobStatus.from_json, BackupError, JOB_REQUEST_TIMEOUT_MS, query, body)
+
+
+async def create_backup(
+    cluster: ClusterClient,
+    kind: BackupKind,
+    databases: Sequence[str],
+    progress: JobProgress,
+    *,
+    may_recreate: bool = False,
+    repo: int = 1,
+) -> BackupRecord:
+    """Take a physical backup on the primary, or a logical one on a standby that has all rows. See `run_job`."""
+    request = BackupRequest(kind, tuple(databases), may_recreate_repository=may_recreate)
+    if kind is not BackupKind.LOGICAL:
+        return await run_job(
+            cluster, await _find_primary(cluster), JobKind.BACKUP.qualify(repo), request, BackupRecord, progress
+        )
+    summary = await read_summary(cluster, repo)
+    if summary is None or not (summary.newest or summary.newest_logical or await _has_job(cluster, repo)):
+        await run_job(
+            cluster,
+            await _find_primary(cluster),
+            JobKind.PREPARATION.qualify(repo),
+            BackupRequest(),
+            NoneType,
+            progress,
+        )
+    standby = await _find_standby(cluster)
+    if standby is not None and await _has_all_rows(cluster, standby, databases, progress):
+        try:
+            return await run_job(cluster, standby, JobKind.DUMP.qualify(repo), request, BackupRecord, progress)
+        except BackupError as error:
+            if not any(cause in str(error) for cause in ("conflict with recovery", UNLOGGED_ON_STANDBY)):
+                raise
+            progress(f"{standby} could not complete the dump; repeating it on the primary", None)
+    return await run_job(
+        cluster, await _find_primary(cluster), JobKind.DUMP.qualify(repo), request, BackupRecord, progress
+    )
+
+
+async def _has_all_rows(cluster: ClusterClient, standby: str, databases: Sequence[str], progress: JobProgress) -> bool:
+    """Return whether a dump on a standby would have every row that the primary has now. Waits briefly for replay."""
+    primary = cluster.agent_client(await _find_primary(cluster))
+    prefixes = tuple(f"{format_name(name)}." for name in databases) or ("",)
+    if any(name.startswith(prefixes) for name in await fetch_unlogged_relations(primary)):
+        progress("using the primary, because standbys lack the rows of unlogged tables", None)
+        return False
+    with suppress(TimeoutError, AgentUnavailableError):
+        async with Wait.fixed(DUMP_CATCH_UP_TIMEOUT_S) as wait:
+            position = await primary.get("/replication", QuorumProgress.model_validate_json, JOB_REQUEST_TIMEOUT_MS)
+            while True:
+                report = await cluster.agent_client(standby).fetch_report(JOB_REQUEST_TIMEOUT_MS)
+                if (report.replay_lsn or 0) >= position.flush_lsn:
+                    return True
+                if not await wait.pause():
+                    break
+    progress(f"using the primary, because {standby} has not replayed all commits", None)
+    return False
+
+
+async def request_verification(
+    cluster: ClusterClient, label: str | None, node: str | None, progress: JobProgress, repo: int = 1
+) -> VerificationRecord:
+    """Test a backup on the host of ``node``, by default a standby's if there is one. See `run_job`."""
+    if node is not None and node not in cluster.nodes:
+        raise ConfigurationError(f"--node {node}: there is no such node. Choose from {', '.join(cluster.nodes)}")
+    node = node or await _find_standby(cluster) or await _find_primary(cluster)
+    return await run_job(
+        cluster, node, JobKind.VERIFICATION.qualify(repo), BackupRequest(name=label), VerificationRecord, progress
+    )
+
+
+async def expire_backups(cluster: ClusterClient, progress: JobProgress, *, dry_run: bool, repo: int = 1) -> ExpiryPlan:
+    if not dry_run:
+        return await run_job(
+            cluster, await _find_primary(cluster), JobKind.EXPIRY.qualify(repo), BackupRequest(), ExpiryPlan, progress
+        )
+    listing = await fetch_listing(cluster, repo)
+    policy = await cluster.read_policy()
+    if await _has_job(cluster, repo):  # an expiry would wait for the running backup
+        listing = replace(listing, incomplete=())
+    return plan_expiry(listing, policy.backup_retention_days, round(time.time() * 1000))
+
+
+async def create_restore_point(cluster: ClusterClient, name: str, progress: JobProgress) -> str:
+    """Return the LSN of a new restore point, once it is archived. See `run_job`."""
+    if not (name.isprintable() and 0 < len(name.encode()) <= MAX_RESTORE_POINT_BYTES):
+        raise ConfigurationError(f"invalid name of a restore point: use 1 to {MAX_RESTORE_POINT_BYTES} bytes of text")
+    request = BackupRequest(name=name)
+    return await run_job(cluster, await _find_primary(cluster), JobKind.RESTORE_POINT, request, str, progress)
+
+
+async def fetch_listing(cluster: ClusterClient, repo: int = 1) -> BackupListing:
+    """Have an agent, preferably the primary's, list the backups. Raises `AgentUnavailableError` and `BackupError`."""
+    reports = await cluster.fetch_known_reports() if cluster.is_running() else {}
+    running = [report for report in reports.values() if report is not None and report.cluster_id is not None]
+    if not running:
+        raise AgentUnavailableError("no agent responds: to read the repository itself, use an agent's file as --config")
+    client = cluster.agent_client(max(running, key=lambda report: report.status is ServerStatus.PRIMARY).node)
+    timeout_ms = BACKUP_LISTING_TIMEOUT_MS + JOB_REQUEST_TIMEOUT_MS
+    return await client.call("GET", LISTING_PATH, BackupListing.from_json, BackupError, timeout_ms, {"repo": str(repo)})
+
+
+async def read_summary(cluster: ClusterClient, repo: int = 1) -> BackupSummary | None:
+    """Return the summary in the DCS, or None if there is no readable one."""
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).repository_summary(repo))
+    with suppress(StoredStateError):
+        return None if entry is None else BackupSummary.from_json(entry.value)
+    return None
+
+
+async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None) -> BackupStatus | None:
+    """Describe the backups without contacting the repository; return None if the DCS is unavailable."""
+    try:
+        summary = await read_summary(cluster) or BackupSummary()
+        jobs = await list_jobs(cluster)
+        entry = await cluster.dcs().get(DcsKeys(cluster.name).archive)
+        stored = None if entry is None else ArchiveState.from_json(entry.value)
+        second_archive = None if primary is None else primary.second_archive
+        second_summary = None if second_archive is None else await read_summary(cluster, 2)
+    except (DcsUnavailableError, StoredStateError):
+        return None
+    archive = primary.archive if primary and primary.archive else stored
+    end_lsn = primary.position.lsn if primary and primary.position else None
+    now_ms = round(time.time() * 1000)
+    second = None if second_summary is None else build_status(second_summary, second_archive, end_lsn, (), now_ms)
+    return replace(build_status(summary, archive, end_lsn, jobs, now_ms), second=second)
+
+
+async def _find_primary(cluster: ClusterClient) -> str:
+    """Return the leader in the cluster state. Its agent refuses a job if it is not the primary."""
+    state = await cluster.read_cluster_state()
+    if state is None or state.leader is None:
+        raise BackupError("the cluster has no primary: see `holdfast status`, and run the command again")
+    return state.leader.node
+
+
+async def _find_standby(cluster: ClusterClient) -> str | None:
+    """Return a streaming standby, preferably one that is not meant to be promoted."""
+    policy = await cluster.read_policy()
+    reports = await cluster.fetch_required_reports(*cluster.nodes)
+    names = [
+        name
+        for name, report in reports.items()
+        if report and report.status is ServerStatus.STANDBY and report.streaming and report.isolation_reason is None
+    ]
+    return min(names, key=policy.is_promotable, default=None)

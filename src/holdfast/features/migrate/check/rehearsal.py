@@ -1,0 +1,140 @@
+"""The rehearsal of a migration on a restored backup, on the command's host."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import psycopg
+from psycopg.pq import TransactionStatus
+
+from holdfast.api.client import ClusterClient
+from holdfast.api.worker import start_worker
+from holdfast.core.model.errors import PostgresError
+from holdfast.features.backup.archived_wal import StageCallback
+from holdfast.features.backup.planning import RestoreTarget
+from holdfast.features.backup.recovery import open_recovery
+from holdfast.features.backup.repository import Repository
+from holdfast.features.migrate.check.rules import compare_plans, outline_plan, restore_syntax
+from holdfast.features.migrate.check.statement_effects import StatementObserver
+from holdfast.features.migrate.check.types import ComparedQuery, PlanFailure, QueryPlan, Rehearsal, RehearsedStatement
+from holdfast.features.migrate.types import PREFIX
+from holdfast.features.monitoring.advisor.explain import PlanUnavailableError, make_plan
+from holdfast.features.monitoring.advisor.fact_reader import FactReader
+from holdfast.features.monitoring.statements.operations import read_statements
+from holdfast.features.monitoring.statements.types import LIMIT_MAX, StatementStats
+from holdfast.postgres.analyze import analyze_as_owners
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.session import ClosableConnection, format_error
+from holdfast.system.account import resolve_os_user
+
+_PLANNING_SETTINGS: Final = {
+    "statement_timeout": "0",
+    "enable_partition_pruning": "off",  # the parameters are null, which would exclude every partition
+}
+
+
+@dataclass(frozen=True, slots=True)
+class RehearsalRequest:
+    """The statements with their line numbers, the login that runs them, and the top queries with their full texts."""
+
+    statements: Sequence[tuple[int, str]]
+    database: str
+    user: str
+    queries: Sequence[tuple[StatementStats, str]] = ()
+    notes: tuple[str, ...] = ()
+
+
+async def read_top_queries(
+    cluster: ClusterClient, database: str
+) -> tuple[list[tuple[StatementStats, str]], tuple[str, ...]]:
+    """Return those of the cluster's top queries that run in ``database``, and notes on missing statistics.
+
+    Those on the objects of earlier migrations are left out. An unavailable text is empty. Raises `HoldfastError`.
+    """
+    report = await read_statements(cluster, limit=LIMIT_MAX)
+    texts = dict[str, str]()
+    top = [query for query in report.top if query.database == database]
+    for node in {query.nodes[0] for query in top}:
+        async with start_worker(cluster, node) as worker:
+            reader = await worker.open(FactReader, "postgres")
+            texts |= await reader.read_statement_texts([query.id for query in top if query.nodes[0] == node])
+    notes = tuple(f"the queries of {node} are not compared: {problem}" for node, problem in report.problems.items())
+    queries = [(query, texts.get(query.id, "")) for query in top]
+    return [(query, text) for query, text in queries if PREFIX not in (text or query.text)], notes
+
+
+async def rehearse(
+    request: RehearsalRequest,
+    repository: Repository,
+    installation: Installation,
+    work_dir: Path,
+    progress: StageCallback,
+) -> Rehearsal:
+    """Restore the whole archive into ``work_dir``, which is removed afterwards, and run the statements as written.
+
+    Raises `BackupError`, `HostEnvironmentError`, and `PostgresError` if the copy refuses the login.
+    """
+    async with open_recovery(repository, installation, resolve_os_user(None), work_dir, progress) as recovery:
+        server = recovery.server
+        plan = await recovery.plan(RestoreTarget())
+        server.may_connect = False
+        await recovery.restore_files(plan)
+        last_commit = (await recovery.replay(plan)).last_commit
+        before = [await _plan(server, *query) for query in request.queries]
+        try:
+            statements = await _run_statements(server, request, progress)
+        except psycopg.Error as error:
+            raise PostgresError(
+                f"could not use the restored database {request.database} as {request.user}: {format_error(error)}. "
+                "If either is new, wait until its WAL is archived"
+            ) from error
+        compared: list[ComparedQuery] = []
+        if not any(statement.error for statement in statements):
+            for (query, text), earlier in zip(request.queries, before, strict=True):
+                compared.append(compare_plans(query, earlier, await _plan(server, query, text)))
+    restored_until_ms = round(last_commit.timestamp() * 1000) if last_commit else None
+    return Rehearsal(plan.backup.label, restored_until_ms, tuple(statements), tuple(compared), request.notes)
+
+
+async def _run_statements(
+    server: IsolatedServer, request: RehearsalRequest, progress: StageCallback
+) -> list[RehearsedStatement]:
+    monitor = await server.connect(request.database)
+    results = list[RehearsedStatement]()
+    # Unlike Holdfast's own sessions, this one has the settings of its role and database.
+    async with await ClosableConnection.connect(
+        server.build_dsn(request.database),
+        user=request.user,
+        autocommit=True,
+        prepare_threshold=None,
+        client_encoding="UTF8",
+        options="-c statement_timeout=0",
+    ) as session:
+        observer = StatementObserver(session, monitor)
+        for index, (line, text) in enumerate(request.statements):
+            progress("Running the statements", index / len(request.statements))
+            results.append(await observer.run(line, text))
+            if results[-1].error:
+                return results
+        if session.info.transaction_status is not TransactionStatus.IDLE:
+            results.append(await observer.run(results[-1].line, "COMMIT"))
+        progress("Running the statements", 1)
+    # A change of type discards the column's statistics, which autovacuum would soon replace.
+    rewritten = [name for result in results for name in result.rewritten_bytes]
+    await analyze_as_owners(server.build_dsn(request.database), rewritten)
+    return results
+
+
+async def _plan(server: IsolatedServer, query: StatementStats, text: str) -> QueryPlan | PlanFailure:
+    if not text:
+        return PlanFailure("its text is missing or too long")
+    dsn = server.build_dsn(query.database)
+    try:
+        plan = await make_plan(dsn, query.user, restore_syntax(text), is_complete=True, settings=_PLANNING_SETTINGS)
+    except PlanUnavailableError as error:
+        return PlanFailure(str(error), error.server_message)
+    return QueryPlan(outline_plan(plan), plan["Total Cost"])

@@ -1,0 +1,1 @@
+"""Recording of the activity history (`holdfast.features.monitoring.activity`), and the stopping of a session by an operator."""

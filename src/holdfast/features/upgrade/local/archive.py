@@ -1,0 +1,92 @@
+"""The archiving of the old version's last WAL, which follows the upgrade so that no client waits for it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import structlog
+
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.errors import BackupError
+from holdfast.core.model.lsn import Lsn
+from holdfast.features.backup import archive_rules
+from holdfast.features.backup.repository import CommittedHistory, Repository, open_repository
+from holdfast.features.backup.segments import LocalWal, holds_segment
+from holdfast.features.upgrade.local.directories import FINAL_WAL_DIR, UpgradeDirectories
+from holdfast.features.upgrade.local.types import FinalWal, Stage
+from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.wal.timelines import parse_history
+from holdfast.system.threads import run_in_thread
+
+log = structlog.get_logger(__name__)
+
+
+async def finish_node(settings: NodeSettings, layout: InstanceLayout, cluster_id: str) -> tuple[str, ...] | None:
+    """Like `archive_final_wal`, but also delete the old version's files."""
+    gaps = await archive_final_wal(settings, layout, cluster_id)
+    await UpgradeDirectories(layout).clean_up()
+    return gaps
+
+
+async def archive_final_wal(settings: NodeSettings, layout: InstanceLayout, cluster_id: str) -> tuple[str, ...] | None:
+    """Complete the old version's archives, unless another node has. Raises `HoldfastError` and `OSError`.
+
+    Returns a message for each archive that remains incomplete, or None if this node had no reason to look.
+    """
+    directories = UpgradeDirectories(layout)
+    progress = await run_in_thread(directories.read_progress)
+    if progress.stage is not Stage.ACTIVE or progress.final_wal is None or progress.converted is None:
+        return None
+    name = settings.cluster.name
+    failures = []
+    gaps = []
+    for number in progress.final_wal.repositories:
+        backup = settings.backup.select(number)
+        if backup.repository is None:
+            continue
+        try:
+            work_dir = directories.work_dir / f"engine-{number}"
+            repository = await open_repository(backup, name, cluster_id, work_dir, progress.old_major)
+            if repository.record.cluster.major != progress.old_major:  # it has been recreated
+                continue
+            if missing := await _push(repository, directories, progress.final_wal, progress.converted.old_checkpoint):
+                gaps.append(
+                    f"the backups of version {progress.old_major} in repository {number} cannot be restored up to the "
+                    f"upgrade, because WAL segment {missing} is missing. The new version has all data. "
+                    "`holdfast backup list` shows the times that can be restored"
+                )
+        except BackupError as error:
+            failures.append(str(error))
+    if failures:
+        raise BackupError(f"could not archive the last WAL of version {progress.old_major}: {'; '.join(failures)}")
+    if not gaps:
+        await run_in_thread(directories.write_progress, replace(progress, final_wal=None))
+    return tuple(gaps)
+
+
+async def _push(
+    repository: Repository, directories: UpgradeDirectories, final: FinalWal, shutdown_lsn: Lsn
+) -> str | None:
+    """Archive the remaining segments, and return the name of the first that this node lacks, if any."""
+    wal_dir = await run_in_thread(directories.find_retired_wal)
+    size_bytes = repository.record.cluster.wal_segment_bytes
+    timeline = final.end.timeline
+    wal = LocalWal(wal_dir, final.end, parse_history(final.history), size_bytes)
+    stored = await repository.read_archive_state({timeline, *(switch.timeline for switch in wal.history)})
+    state = None if stored is None else archive_rules.rebase_state(stored, timeline, wal.history, size_bytes)
+    if state is None or state.archived_lsn >= final.end.lsn:
+        return None
+    await repository.write_history(CommittedHistory(timeline, final.history))
+    archived = await repository.list_wal()
+    for lsn in range(state.archived_lsn, final.end.lsn, size_bytes):
+        directory = wal_dir if lsn + size_bytes <= shutdown_lsn else directories.work_dir / FINAL_WAL_DIR
+        path = directory / wal.name_segment(lsn)
+        if path.name not in archived:
+            if not await run_in_thread(holds_segment, path, lsn, size_bytes):
+                # A rewind removes the old WAL. No gap is recorded, because another node may have the segment.
+                log.warning("upgrade.segment_missing", segment=path.name, repository=repository.store.url)
+                return path.name
+            await repository.engine.push_wal(path)
+        state = archive_rules.advance_state(state, size_bytes, is_lost=False)
+    await repository.write_archive_state(replace(state, archived_until_ms=final.stopped_ms))
+    return None

@@ -1,1 +1,0 @@
-"""Optional performance services of the agent: workload limits and the index advisor."""

@@ -1,1 +1,0 @@
-"""Investigation after a failover: captures, lost transactions and reconciliation."""

@@ -1,0 +1,143 @@
+"""Stored configurations: reading the files, choosing a version, damage, expiry, and the choice of the repository."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import RepositoryDamageError
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.features.backup import configuration
+from holdfast.features.backup.configuration import ConfigurationVersion, StoredConfiguration
+from holdfast.features.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint
+from holdfast.features.backup.portable_settings import find_rejected
+from holdfast.features.backup.repository import CommittedHistory, Repository
+from holdfast.features.backup.restored_configuration import ConfigurationInstaller, adapt_policy
+from holdfast.features.backup.store import open_store
+from holdfast.features.backup.types import BackupKind, BackupRecord
+from holdfast.postgres.config_files import ConfigReader, ServerFiles
+from tests.support.cli.runner import holdfast
+
+BACKUP = BackupRecord("F", BackupKind.FULL, 0, 0, 1, Lsn(25), Lsn(26), 0, 0)
+
+
+def test_files_are_merged_with_what_they_include_and_forbidden_ones_are_named(tmp_path: Path) -> None:
+    contents = {
+        "data/postgresql.conf": "A = 1 # x\nb 'it''s \\'#\\101'\ninclude_dir '../d'\ninclude_if_exists 'no'\n"
+        "include 'holdfast.conf'\ninclude 'secret'\nc = ''\n#d = 1",
+        "d/2.conf": "a = 3",
+        "d/1.conf": "a = 2\ninclude 'loop'",
+        "d/loop": "include 'loop'",
+        "data/secret": "e = 1",
+        "data/holdfast.conf": "f = '1'",
+        "data/pg_hba.conf": "own\n# postgres.hba\nhost all @users,c \\\n all md5 # x\ninclude ../d/hba\ninclude lost",
+        "data/users": 'a\n"b #" # x',
+        "d/hba": 'local "@d" all peer',
+    }
+    for name, text in contents.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert ConfigReader(tmp_path / "data", lambda path: path.name != "secret").read() == ServerFiles(
+        base={"a": "3", "b": "it's '#A", "c": ""},
+        parameters={"f": "1"},
+        hba=('host all a,"b #",c  all md5', 'local "@d" all peer', "include lost"),
+        unreadable=("../d/loop", "secret", "lost"),
+    )
+
+
+def test_version_of_a_deposed_primary_is_never_chosen_over_the_committed_history() -> None:
+    first, second, deposed, successor = versions = [
+        ConfigurationVersion(timeline, Lsn(lsn), 1000 * at_s, "")
+        for timeline, lsn, at_s in ((1, 10, 1), (1, 40, 2), (1, 90, 9), (2, 95, 4))
+    ]
+    archive = Archive(CommittedHistory(2, f"1\t{Lsn(50)}\tfailover\n"), 16, frozenset(), ())
+
+    def choose(target: RestoreTarget, lsn: int) -> ConfigurationVersion | None:
+        return configuration.choose_version(
+            versions, target, RestorePlan(archive, BACKUP, StopPoint(Lsn(lsn)), Lsn(99))
+        )
+
+    assert choose(RestoreTarget(), 30) == successor
+    assert choose(RestoreTarget(name="x"), 39) == first
+    assert choose(RestoreTarget(name="x"), deposed.lsn) == second
+    assert choose(RestoreTarget(time=datetime.fromtimestamp(3, UTC)), 30) == second
+    assert choose(RestoreTarget(time=datetime.fromtimestamp(10, UTC)), 30) == successor
+
+
+async def test_expiry_keeps_the_versions_of_the_window_whose_damage_or_loss_is_detected(tmp_path: Path) -> None:
+    repository = Repository(mock.Mock(), open_store(BackupSettings(repository=str(tmp_path))), mock.Mock())
+    await repository.add_backup(BACKUP)
+    stored = StoredConfiguration(ServerFiles({"work_mem": "5MB"}))
+    versions = [ConfigurationVersion.build(stored, WalPosition(1, Lsn(lsn)), 0) for lsn in (10, 20, 30)]
+    for version in versions:
+        await configuration.write_configuration(repository, version, stored)
+    await configuration.expire_configuration(repository)
+    assert await configuration.list_versions(repository) == versions[1:]
+    for version in versions[1:]:
+        await configuration.check_configuration(repository)
+        await repository.store.put(f"configuration/{version.name}", stored.to_json().replace(b"5MB", b"7MB"))
+        with pytest.raises(RepositoryDamageError, match="is damaged"):
+            await configuration.check_configuration(repository)
+        await repository.store.delete(f"configuration/{version.name}")
+        with pytest.raises(RepositoryDamageError, match="is missing"):
+            await configuration.check_configuration(repository)
+        await configuration.write_configuration(repository, version, stored)
+
+
+async def test_item_that_only_needs_a_later_one_is_not_rejected() -> None:
+    async def find_error(items: list[int]) -> str | None:
+        return "bad" if 2 in items or (1 in items and 4 not in items) else None
+
+    assert await find_rejected([1, 2, 3, 4], find_error) == {2: "bad"}
+
+
+def test_policy_of_a_larger_paused_cluster_is_adapted_and_the_omissions_are_named() -> None:
+    nodes = {"a": {"zone": "x", "priority": 5}, "b": {"promotable": False}, "e": {"readable": False}}
+    policy = Policy().with_changes({"nodes": nodes, "paused": True, "synchronous_node_count": 2, "ramp_window_s": 7})
+    settings = mock.Mock()
+    settings.cluster.nodes = ("a", "b", "c")
+    settings.node.name = "a"
+    adapted, omitted = adapt_policy(policy, settings)
+    assert adapted.get_non_default_values() == {"ramp_window_s": 7, "a.priority": 5}
+    names = {text.split()[0] for text in omitted}
+    assert names == {"paused", "synchronous_node_count", "a.zone", "b.promotable", "e.readable"}
+
+
+@pytest.mark.extended
+def test_restore_suggests_the_second_repository_and_explains_an_incomplete_url(tmp_path: Path) -> None:
+    file = tmp_path / "backup.toml"
+    file.write_text(f'[backup]\nrepository = "{tmp_path}/lost"\n[backup.second]\nrepository = "{tmp_path}/other"\n')
+
+    def read_error(*arguments: object) -> str:
+        return " ".join(holdfast("restore", "--dir", tmp_path / "new", "--from", *arguments).stderr.split())
+
+    assert "use --repo 2" in read_error(file)
+    assert f"could not list {tmp_path}/other" in read_error(file, "--repo", 2)
+    assert "requires s3_endpoint" in read_error("s3://bucket")
+
+
+def test_name_of_a_version_cannot_be_derived_from_the_settings() -> None:
+    files = ServerFiles(parameters={"work_mem": "7MB"})
+    stored = StoredConfiguration(files)
+    guess = StoredConfiguration(files)
+    position = WalPosition(1, Lsn(1))
+    assert guess == stored
+    assert ConfigurationVersion.build(guess, position, 0) != ConfigurationVersion.build(stored, position, 0)
+
+
+@pytest.mark.parametrize("is_on_node", [False, True])
+async def test_restored_rule_with_a_password_is_not_stored_in_the_dcs(is_on_node: bool) -> None:
+    general = "hostssl all all all scram-sha-256"
+    rules = ('hostssl all +staff all ldap ldapbasedn="dc=example" "ldapbindpasswd=hunter2"', general)
+    instance = mock.Mock()
+    instance.settings.hba = rules if is_on_node else (general,)
+    installer = ConfigurationInstaller(instance, ServerFiles(hba=rules))
+    with mock.patch.object(installer, "_find_error", return_value=None):
+        assert await installer._select_hba({}) == ([] if is_on_node else ["hostssl all +staff all reject"])
+    assert "hunter2" not in str(installer.notes)
+    assert ("config unset --hba" in str(installer.notes)) != is_on_node

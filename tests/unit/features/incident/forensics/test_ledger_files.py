@@ -1,0 +1,111 @@
+"""Reading of external ledgers from files and queries."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.incident.reconcile.ledger_file import FileLedger
+from holdfast.features.incident.reconcile.ledger_query import QueryLedger, is_dsn
+from holdfast.features.incident.reconcile.seen_keys import SeenKeys
+
+Entries = list[tuple[str, dict[str, str | None]]]
+
+
+def read(path: Path, *, delimiter: str | None = None, null: str = "") -> Entries:
+    ledger = FileLedger(str(path), None, delimiter, null)
+    progress: list[float | None] = []
+    entries = [(e.position, dict(e.values)) for e in ledger.read_entries(["id"], ["amount"], progress.append)]
+    assert progress[-1] == 1.0
+    return entries
+
+
+def test_csv_handles_quoting_delimiters_and_nulls(tmp_path: Path) -> None:
+    path = tmp_path / "l.csv"
+    path.write_bytes('\ufeffid,more,amount\r\n7,"a\r\nb, ""c""",1.50\r\n\r\n8,,\r\n'.encode())
+    assert read(path) == [("line 2", {"id": "7", "amount": "1.50"}), ("line 5", {"id": "8", "amount": None})]
+    path.write_text("amount;id\n;7\nNULL;8\n")
+    assert read(path, delimiter=";", null="NULL") == [
+        ("line 2", {"id": "7", "amount": ""}),
+        ("line 3", {"id": "8", "amount": None}),
+    ]
+    path = tmp_path / "l.tsv"
+    path.write_text("id\tamount\n7\t1,5\n")
+    assert read(path) == [("line 2", {"id": "7", "amount": "1,5"})]
+
+
+def test_json_lines_preserve_number_text(tmp_path: Path) -> None:
+    path = tmp_path / "l.jsonl"
+    path.write_text('{"id": 12345678901234567890, "amount": 1.10}\n\n{"id": "x"}\n{"id": null, "amount": true}\n')
+    assert read(path) == [
+        ("line 1", {"id": "12345678901234567890", "amount": "1.10"}),
+        ("line 3", {"id": "x", "amount": None}),
+        ("line 4", {"id": None, "amount": "true"}),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "fragments"),
+    [
+        ("l.csv", b"", ("line 1", "must name the columns")),
+        ("l.csv", b"number,amount\n7,1\n", ("line 1", "missing column 'id'", "'number', 'amount'")),
+        ("l.csv", b"id;amount\n7;1\n", ("missing column 'id'", "delimiter, currently ','")),
+        ("l.csv", b"id,id,amount\n", ("duplicate column 'id'",)),
+        ("l.csv", b"id,amount\n7,1\n8\n", ("line 3", "1 fields", "header has 2")),
+        ("l.csv", b'id,amount\n7,1\n8,"2\n9,3\n', ("line 3", "invalid CSV", "continues to line 4")),
+        ("l.csv", b"id,amount\n7,1\n8,\xe9\n", ("line 3", "0xe9", "UTF-8")),
+        ("l.csv", "id,amount\n".encode("utf-16"), ("line 1", "UTF-16")),
+        ("l.jsonl", b'{"id": 7}\n{"id": \n', ("line 2", "invalid JSON")),
+        ("l.jsonl", b'[\n{"id": 7}]\n', ("line 1", "complete JSON object")),
+        ("l.jsonl", b'{"id": 7}\n[8]\n', ("line 2", "not a JSON object")),
+        ("l.jsonl", b'{"id": 7}\n{"number": 8, "b": 1}\n', ("line 2", "missing column 'id'", "'number', 'b'")),
+        ("l.txt", b"id\n", ("--format csv or --format jsonl",)),
+    ],
+)
+def test_malformed_file_error_names_line(tmp_path: Path, name: str, content: bytes, fragments: tuple[str, ...]) -> None:
+    path = tmp_path / name
+    path.write_bytes(content)
+    with pytest.raises(ConfigurationError) as error:
+        read(path)
+    for fragment in ("--ledger", *fragments):
+        assert fragment in str(error.value)
+
+
+def test_missing_file_and_invalid_delimiter_are_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ConfigurationError, match=r"none\.csv: could not read file: No such file"):
+        read(tmp_path / "none.csv")
+    with pytest.raises(ConfigurationError, match="--delimiter"):
+        FileLedger("l.csv", None, ";;", "")
+
+
+def test_connection_string_is_distinguished_from_file_name(tmp_path: Path) -> None:
+    odd = tmp_path / "a=b.csv"
+    odd.touch()
+    assert not is_dsn(str(odd))
+    assert not is_dsn("l.csv")
+    assert is_dsn("service=ledger")
+    assert is_dsn("postgres://somewhere/else")
+
+
+@pytest.mark.parametrize(
+    "dsn", ["postgresql://u:hidden@h/d", "host=h password=hidden", "postgresql://h/?password=hidden"]
+)
+def test_password_in_connection_string_is_rejected_and_not_echoed(dsn: str) -> None:
+    with pytest.raises(ConfigurationError, match="PGPASSFILE") as error:
+        QueryLedger(dsn, "SELECT 1")
+    assert "hidden" not in str(error.value)
+    with pytest.raises(ConfigurationError, match="not an existing file") as error:
+        QueryLedger("hidden=1", "SELECT 1")
+    assert "hidden" not in str(error.value)
+
+
+def test_seen_keys_detects_duplicates() -> None:
+    with SeenKeys() as seen:
+        assert [seen.check_and_add(key) for key in (("1", "2"), ("12", ""), ("1", "2"), ("1", "2"))] == [
+            False,
+            False,
+            True,
+            True,
+        ]

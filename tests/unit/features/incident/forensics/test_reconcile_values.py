@@ -1,0 +1,135 @@
+"""Canonical text form of values for reconciliation."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from holdfast.features.incident.reconcile.values import canonicalize
+
+ZONED, UNZONED = "timestamp with time zone", "timestamp without time zone"
+
+
+@pytest.mark.parametrize(
+    ("type_name", "same"),
+    [
+        ("numeric", ["1", "1.0", "1.00", "01", "+1", "1e0", "100e-2", " 1 ", "0.1e1"]),
+        ("numeric", ["0", "-0", "0.000", "-0e7"]),
+        ("numeric", ["-0.001", "-1e-3", "-.00100"]),
+        ("numeric", ["120000", "1.2e5"]),
+        ("numeric", ["NaN", "nan"]),
+        ("integer", ["7", "7.0", "+7", "007", "70e-1"]),
+        ("double precision", ["0.1", "1e-1", ".10"]),
+        ("double precision", ["0", "-0.0"]),
+        ("boolean", ["t", "true", "TRUE", "yes", "1", "on"]),
+        ("boolean", ["f", "false", "0", "No"]),
+        (
+            "uuid",
+            [
+                "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11",
+                "A0EEBC99-9C0B-4EF8-BB6D-6BB9BD380A11",
+                "{a0eebc999c0b4ef8bb6d6bb9bd380a11}",
+            ],
+        ),
+        (
+            ZONED,
+            [
+                "2026-11-21 11:06:53.5+00",
+                "2026-11-21T11:06:53.500Z",
+                "2026-11-21 12:06:53.5 +01:00",
+                "2026-11-21 06:06:53,500000-0500",
+                "2026-11-21 11:06:53.5",
+                "2026-11-21 11:06:53.5 UTC",
+            ],
+        ),
+        (ZONED, ["2026-12-31 24:00", "2027-01-01"]),
+        (UNZONED, ["2026-11-21 11:06", "2026-11-21T11:06:00.000"]),
+        ("date", ["2026-01-02", "2026-1-2"]),
+        ("bpchar", ["DE", "DE  "]),
+        ("public.citext", ["Ann@example.com", "ann@EXAMPLE.com"]),
+    ],
+)
+def test_equal_values_have_same_canonical_text(type_name: str, same: list[str]) -> None:
+    assert len({canonicalize(text, type_name) for text in same}) == 1
+    assert canonicalize(same[0], type_name) is not None
+
+
+@pytest.mark.parametrize(
+    ("type_name", "text"),
+    [
+        ("numeric", "1,000.00"),
+        ("numeric", ""),
+        ("numeric", "1_000"),
+        ("numeric", "٣"),
+        ("numeric", "1e999999999"),
+        ("integer", "7.5"),
+        ("integer", "2147483648"),
+        ("smallint", "-32769"),
+        ("bigint", "1e30"),
+        ("double precision", "1e400"),
+        ("boolean", "maybe"),
+        ("uuid", "a0eebc99"),
+        (ZONED, "yesterday"),
+        (ZONED, "2026-02-30"),
+        (ZONED, "2026-01-01 25:00"),
+        (ZONED, "0000-01-01"),
+        (ZONED, "999999-01-01"),
+        (UNZONED, "2026-11-21 11:06+01"),
+        ("date", "2026-11-21 11:06"),
+        ("text", "a\x00b"),
+        ("text", "\ud800"),
+        ("real", "0\x1f"),
+    ],
+)
+def test_invalid_value_has_no_canonical_text(type_name: str, text: str) -> None:
+    assert canonicalize(text, type_name) is None
+
+
+def test_text_and_unknown_types_are_unchanged() -> None:
+    for type_name in ("text", "character varying", "jsonb", "app.mood"):
+        assert canonicalize(" A ", type_name) == " A "
+
+
+@given(st.decimals(allow_nan=False, allow_infinity=False, places=6), st.decimals(allow_nan=False, allow_infinity=False))
+def test_canonical_numbers_match_only_if_equal(one: Decimal, other: Decimal) -> None:
+    texts = canonicalize(str(one), "numeric"), canonicalize(str(other), "numeric")
+    if texts[0] is not None and texts[1] is not None:
+        assert (texts[0] == texts[1]) is (one == other)
+        assert Decimal(texts[0]) == one
+
+
+zones = st.integers(-14 * 60, 14 * 60).map(lambda minutes: timezone(timedelta(minutes=minutes)))
+timestamps = st.datetimes(datetime(1, 1, 3), datetime(9999, 12, 29))
+
+
+@given(timestamps, zones, zones)
+def test_canonical_timestamp_is_independent_of_time_zone(
+    timestamp: datetime, zone: timezone, other_zone: timezone
+) -> None:
+    instant = timestamp.replace(tzinfo=zone)
+    text = canonicalize(instant.isoformat(), ZONED)
+    assert text == canonicalize(instant.astimezone(other_zone).isoformat(" "), ZONED)
+    assert text is not None
+    assert datetime.fromisoformat(text) == instant.astimezone(UTC)
+
+
+@given(st.dates())
+def test_iso_date_is_canonical(day: date) -> None:
+    assert canonicalize(day.isoformat(), "date") == day.isoformat()
+
+
+@given(st.uuids(), st.booleans())
+def test_canonical_uuid_ignores_case_and_hyphens(value: UUID, upper: bool) -> None:
+    assert canonicalize(str(value).upper() if upper else value.hex, "uuid") == str(value)
+
+
+@given(st.text(), st.sampled_from(["numeric", "integer", "real", "uuid", "boolean", "date", ZONED, UNZONED, "text"]))
+def test_canonicalize_is_idempotent(text: str, type_name: str) -> None:
+    once = canonicalize(text, type_name)
+    if once is not None:
+        assert canonicalize(once, type_name) == once

@@ -1,0 +1,269 @@
+"""Analysis of incidents from the event log: impact, losses, causes and recommendations."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+from pydantic import JsonValue
+
+from holdfast.cluster.failover_history import format_event
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.event import Event
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
+from holdfast.core.model.lsn import Lsn
+from holdfast.features.incident.analysis import Incident, build_incidents, describe_against_objectives
+from holdfast.features.incident.causes import _CAUSES_BY_RULE
+from holdfast.features.incident.commands.incident import _print_incident
+from holdfast.features.incident.phases import PHASES
+from holdfast.features.incident.slo_impact import ServiceObjectives
+from holdfast.ha.failure_detection import list_detection_rules
+from holdfast_lab.drill.catalogue import CATALOGUE
+from tests.support.ha.event_histories import CREATED, SERVING, event, failover, health_event
+
+
+def held(at: int, proxy: str, epoch: int, **values: int) -> Event:
+    zero = {"held": 0, "longest_ms": 0, "refused": 0, "unknown": 0, "rolled_back": 0}
+    return event(at, proxy, "clients.held", epoch, None, **{**zero, **values})
+
+
+def lost(epoch: int, transactions: int) -> LostTransactionReport:
+    listed = tuple(
+        LostTransaction(n, Lsn(n), "2026-01-01 00:00:00", relations={"app.public.t": TupleCounts(inserted=1)})
+        for n in range(transactions)
+    )
+    return LostTransactionReport(Member("n1", "00000001"), epoch, epoch - 1, Lsn(5), Lsn(9), "/evidence", listed)
+
+
+def build_incident(events: list[Event], *reports: LostTransactionReport, unreachable: tuple[str, ...] = ()) -> Incident:
+    (incident,) = build_incidents(events, reports, unreachable)
+    return incident
+
+
+ASYNC = "ANY 0 (n2_00000002, n3_00000003)"
+BEFORE = [CREATED, SERVING]
+PLAIN = [*BEFORE, *failover(0, "n1", "n2", 2)]
+
+
+def test_no_incident_without_leader_change() -> None:
+    assert build_incidents([]) == ()
+    assert build_incidents(BEFORE) == ()
+
+
+def test_phases_add_up_to_time_until_serving() -> None:
+    incident = build_incident(PLAIN)
+    assert incident.number == 2
+    assert [(p.name, p.ms) for p in incident.phases] == [
+        *(("detect", 50.0), ("elect", 10.0), ("choose", 30.0), ("promote", 60.0), ("barrier", 40.0)),
+    ]
+    assert sum(p.ms for p in incident.phases) == incident.history.serving_ms == incident.outage_ms == 190
+    assert {p.name for p in incident.phases} == set(PHASES) - {"reroute"}
+
+
+def test_wait_for_approval_is_separate_phase() -> None:
+    first_event, *rest = failover(0, "n1", "n2", 2)
+    waiting = [
+        event(ms, node, "waiting", 1, None, reason="asks", condition="approval")
+        for ms, node in ((40, "n2"), (55, "n3"))
+    ]
+    approved = event(60_000, "n3", "failover.approved", 1, None, author="alice as root on db1")
+    later = [e for e in failover(60_000, "n1", "n2", 2) if e.kind != "health_status.changed"]
+    incident = build_incident([*BEFORE, first_event, rest[0], *waiting, approved, *later])
+    assert [(p.name, p.ms) for p in incident.phases][:3] == [("detect", 40.0), ("approve", 60_010.0), ("elect", 10.0)]
+    assert sum(p.ms for p in incident.phases) == incident.outage_ms == 60_190
+    for_nodes = dataclasses.replace(waiting[0], detail={"reason": "asks", "condition": "nodes"})
+    assert "approve" not in {p.name for p in build_incident([*BEFORE, first_event, for_nodes, *rest]).phases}
+
+
+def test_impact_is_summed_over_proxies() -> None:
+    proxy_events = [
+        held(250, "p1", 2, held=7, longest_ms=240, rolled_back=2),
+        held(260, "p2", 2, held=3, longest_ms=900, unknown=1),
+    ]
+    incident = build_incident([*PLAIN, *proxy_events])
+    assert incident.impact is not None
+    assert (incident.impact.held, incident.impact.longest_ms, incident.outage_ms) == (10, 900, 900)
+    assert incident.impact.proxies == ("p1", "p2")
+    assert incident.summary[2] == (
+        "10 statements had to wait, the longest for 900 ms; "
+        "1 commit had an unknown outcome, 2 transactions were rolled back."
+    )
+    assert "is unknown" in build_incident(PLAIN).summary[2]
+
+
+def test_summary_has_five_lines() -> None:
+    incident = build_incident([*PLAIN, held(250, "p1", 2, held=1, longest_ms=240)])
+    assert incident.summary == (
+        "n1 failed, and n2 took over.",
+        "The outage lasted about 240 ms (at least 140 ms): no proxy has reported a commit.",
+        "1 statement had to wait for 240 ms; none failed.",
+        "No acknowledged commit was lost: proved from the WAL of the former primary.",
+        "n1 rejoined as a standby after 900 ms.",
+    )
+
+
+def test_losses_are_assessed_per_incident() -> None:
+    events = [*BEFORE, *failover(0, "n1", "n2", 2, quorum=ASYNC), *failover(90_000, "n2", "n1", 3)]
+    first, second = build_incidents(events, [lost(2, 4)])
+    assert (first.losses.nothing_lost, first.losses.transactions) == (False, 4)
+    assert first.summary[3].endswith("n1 may have acknowledged 4 transactions that are not in epoch 2.")
+    assert (second.losses.nothing_lost, second.losses.transactions, second.losses.doubts) == (True, 0, ())
+    assert any("durability=strict" in g.command for g in first.recommendations)
+    assert not any("durability=strict" in g.command for g in second.recommendations)
+
+
+def test_asynchronous_failover_without_report_has_unknown_losses() -> None:
+    incident = build_incident([*BEFORE, *failover(0, "n1", "n2", 2, quorum=ASYNC)[:-1]])
+    assert incident.summary[3].startswith("It is unknown whether acknowledged commits were lost: ")
+
+
+def test_likeliest_cause_comes_first_with_evidence_and_hint() -> None:
+    incident = build_incident(PLAIN)
+    first = incident.causes[0]
+    assert first.message.startswith("host, network or power failure")
+    assert first.detail.splitlines() == ["n2: as the test says", "n3: as the test says"]
+    assert "n1" in first.hint
+    assert incident.recommendations[-1].command == "holdfast lab drill run power-loss"
+
+
+def test_earlier_resource_pressure_is_a_cause() -> None:
+    busy = health_event(-60_000, "n3", "overloaded", "n1")
+    values: JsonValue = {"cpu_waits_percent": 97.0, "io_waits_percent": 3.0}
+    reading: JsonValue = {
+        "source": "load",
+        "age_ms": 40,
+        "message": "waits for cpu 97 %, io 3 %",
+        "measurements": values,
+    }
+    signs = [
+        dataclasses.replace(busy, at_ms=busy.at_ms, rule="health.slow", detail={**busy.detail, "readings": [reading]})
+    ]
+    names = [c.message for c in build_incident([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
+    assert names[1:] == ["CPU pressure was high", "the primary was degraded before it failed"]
+
+
+def test_only_recent_policy_change_is_a_cause() -> None:
+    def changed(at: int) -> Event:
+        return event(at, "n1", "policy.changed", 1, None, changes={"durability": "asynchronous"})
+
+    recent = build_incident([*BEFORE, changed(-60_000), *failover(0, "n1", "n2", 2)])
+    assert recent.causes[-1].detail.splitlines() == ["1 min 0 s before: durability = asynchronous"]
+    old = build_incident([CREATED, changed(-86_400_000), SERVING, *failover(0, "n1", "n2", 2)])
+    assert not any("policy" in c.message for c in old.causes)
+
+
+def test_switchover_has_no_causes_and_no_recommendations() -> None:
+    started = event(0, "n1", "switchover.started", 1, None, target="n2")
+    rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
+    incident = build_incident([*BEFORE, started, *rest])
+    assert incident.causes == ()
+    assert incident.recommendations == ()
+    assert incident.summary[0] == "Switchover from n1 to n2."
+
+
+def test_ongoing_incident_has_no_outage_time() -> None:
+    incident = build_incident(PLAIN[:5])
+    assert incident.outage_ms is None
+    assert incident.summary[:2] == (
+        "n1 failed, and no standby has been promoted yet.",
+        "The incident is ongoing: no primary accepts writes yet.",
+    )
+    assert describe_against_objectives(ServiceObjectives(1000, 99.9), incident) == ()
+
+
+def test_outage_is_compared_with_objectives() -> None:
+    incident = build_incident([*PLAIN, held(250, "p1", 2, held=1, longest_ms=2592)])
+    assert describe_against_objectives(ServiceObjectives(2000, 99.9), incident) == (
+        "RTO missed: the outage was 2.59 s, the objective is 2.00 s.",
+        "The 30-day error budget at 99.9 % is 43 min 12 s; the outage used 0.1 %.",
+    )
+    assert describe_against_objectives(ServiceObjectives(), incident) == ()
+
+
+def test_causes_refer_to_existing_rules_and_drills() -> None:
+    assert set(_CAUSES_BY_RULE) <= {rule.id for rule in list_detection_rules()}
+    assert {reason.drill for reason in _CAUSES_BY_RULE.values()} <= {*CATALOGUE, "primary-crash"}
+
+
+def test_impact_includes_clients_rejected_before_promotion() -> None:
+    """The wait for approval can exceed the hold timeout."""
+    early = held(20, "p1", 1, held=1, longest_ms=30_001, refused=1)
+    first, *later = failover(0, "n1", "n2", 2)
+    incident = build_incident([*BEFORE, first, early, *later, held(400, "p1", 2, held=1, longest_ms=2980)])
+    assert incident.impact is not None
+    assert (incident.impact.held, incident.impact.refused, incident.outage_ms) == (2, 1, 30_001)
+
+
+def test_outage_is_time_until_serving_if_no_statement_was_held() -> None:
+    incident = build_incident([*PLAIN, held(230, "p1", 2, unknown=1)])
+    assert incident.outage_ms == incident.history.serving_ms == 190
+
+
+def test_game_day_is_the_only_cause_of_its_incident() -> None:
+    changed = event(-900, "n1", "policy.changed", 1, None, changes={"game_day_faults": "crash"})
+    before = [*BEFORE, changed, health_event(-800, "n2", "overloaded"), health_event(-700, "n2", "healthy")]
+    assert len(build_incident([*before, *failover(0, "n1", "n2", 2)]).causes) > 1
+    incident = build_incident([*before, event(-20, "n1", "game_day.started", 1), *failover(0, "n1", "n2", 2)])
+    assert ["game day" in cause.message for cause in incident.causes] == [True]
+    assert incident.recommendations == ()
+
+
+def test_settings_in_effect_are_not_recommended() -> None:
+    events = [*BEFORE, health_event(-800, "n2", "overloaded"), *failover(0, "n1", "n2", 2, quorum=ASYNC)]
+    events.append(held(250, "p1", 2, unknown=1))
+
+    def list_settings(**changes: object) -> list[str]:
+        (incident,) = build_incidents(events, policy=DEFAULT_POLICY.with_changes(changes))
+        return [
+            r.command.removeprefix("holdfast config policy set ") for r in incident.recommendations if "=" in r.command
+        ]
+
+    assert list_settings() == []
+    assert list_settings(durability="asynchronous", commit_tracking=False, throttling="observe") == [
+        *("durability=strict", "commit_tracking=true", "throttling=on")
+    ]
+
+
+def test_event_text_uses_the_singular_for_one() -> None:
+    text = format_event(held(0, "p1", 2, held=1, rolled_back=11))
+    assert "held 1 statement for" in text
+    assert "11 transactions" in text
+
+
+SWITCHOVER = [
+    *BEFORE,
+    event(0, "n1", "switchover.started", 1, None, target="n2"),
+    *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
+]
+
+
+def test_clean_switchover_is_shown_without_causes_or_omitted_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    changed = event(-100, "n1", "policy.changed", 1, None, changes={"paused": False})
+    (incident,) = build_incidents([*SWITCHOVER, changed], now_ms=changed.time_ms + 600_000)
+    _print_incident(incident, ServiceObjectives())
+    text = capsys.readouterr().out
+    assert "not needed" in text
+    assert "not done" not in text
+    assert "causes" not in text
+
+
+def test_primary_that_fails_during_a_switchover_has_a_cause() -> None:
+    started = event(0, "n1", "switchover.started", 1, None, target="n2")
+    assert build_incident([*BEFORE, started, *failover(500, "n1", "n2", 2)]).has_failure
+
+
+@pytest.mark.parametrize("switchover_reported_at", [1700, 5010])
+@pytest.mark.parametrize("error_reported_at", [2000, 4900, 6000])
+def test_error_in_a_crash_is_not_counted_for_the_switchover_before_it(
+    switchover_reported_at: int, error_reported_at: int
+) -> None:
+    waits = held(switchover_reported_at, "proxy-a", 2, held=7, resumed_epoch=2)
+    error = held(error_reported_at, "proxy-b", 2, rolled_back=1, duration_ms=1000)
+    incidents = build_incidents([*SWITCHOVER, waits, error, *failover(5000, "n2", "n3", 3)])
+    assert [i.impact and (i.impact.held, i.impact.rolled_back) for i in incidents] == [(7, 0), (0, 1)]
+
+
+def test_later_error_is_counted_for_no_incident() -> None:
+    assert build_incident([*SWITCHOVER, held(6000, "proxy-a", 2, rolled_back=1)]).impact is None
+    assert build_incident([*PLAIN, held(600_000, "proxy-a", 2, refused=1)]).impact is None
