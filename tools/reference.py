@@ -22,7 +22,8 @@ from pydantic_core import PydanticUndefined
 
 from holdfast import cli
 from holdfast.agent.http_api import AgentApi
-from holdfast.agent.run import build_service_routes
+from holdfast.agent.process_control import ProcessControl
+from holdfast.agent.run import assemble_witness
 from holdfast.api.monitoring.agent_metrics import NODE_METRICS
 from holdfast.api.monitoring.exposition import Metric
 from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
@@ -374,7 +375,13 @@ def render_api_pages() -> dict[str, str]:
             "dcs": {"endpoints": ["http://127.0.0.1:2379"]},
         }
     )
-    agent = AgentApi(settings.api, "", Mock(), build_service_routes(settings, Mock()), events={})
+    agent = AgentApi(
+        settings.api,
+        "",
+        Mock(),
+        assemble_witness(ProcessControl(Mock(), settings), settings, Mock(), Mock()).routes,
+        events={},
+    )
     peer_route = create_peer_route(Mock(), Mock())
     servers: dict[str, HttpServer] = {"agent": agent.server, "proxy": create_status_server(Mock(), peer_route)}
     pages = {}

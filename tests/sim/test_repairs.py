@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
-from holdfast.agent.feature_hooks import NO_FEATURES
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.ha.repair_ladder import REPAIR_EVENT
 from holdfast_lab.sim import host
 from holdfast_lab.sim.faults import Fault
@@ -96,14 +96,14 @@ def test_defects_during_other_faults_violate_no_invariant(seeds: range) -> None:
 @pytest.mark.parametrize("hook", ["list_unlogged_files", "list_slots_not_ready"])
 def test_one_failing_database_causes_no_failover_that_loses_data(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
     hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
-    monkeypatch.setattr(host, "NO_FEATURES", replace(NO_FEATURES, **hooks))
+    monkeypatch.setattr(host, "FeatureHooks", partial(FeatureHooks, **hooks))
     assert list_steps(simulate("at 1500 defect n1 database process for 25000")) == []
 
 
 @pytest.mark.parametrize("hook", ["list_unlogged_files", "list_slots_not_ready"])
 def test_failing_heartbeat_causes_no_failover_that_loses_data(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
     hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
-    monkeypatch.setattr(host, "NO_FEATURES", replace(NO_FEATURES, **hooks))
+    monkeypatch.setattr(host, "FeatureHooks", partial(FeatureHooks, **hooks))
     result = simulate("at 1500 defect n1 commit host for 25000")
     assert (list_steps(result), result.failovers) == ([], 0)
     assert "could lose unlogged tables or slots" in join_alarms(result)

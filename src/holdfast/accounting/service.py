@@ -181,6 +181,13 @@ class OutcomeService:
         async with self._lock:
             await self._answers.record(await self._read_leader_epoch(), result.epoch, keys)
 
+    async def run(self) -> None:
+        """Wait until cancelled, and then `close`."""
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await self.close()
+
     async def close(self) -> None:
         if self._confirm_task is not None:
             self._confirm_task.cancel()

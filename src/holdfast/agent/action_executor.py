@@ -12,7 +12,8 @@ import structlog
 
 from holdfast.agent.coordinator import ActionHandlers, Coordinator
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.dependencies import CaptureHooks, LocalServer
+from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.membership import delete_node_records
 from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
@@ -62,10 +63,9 @@ class ActionExecutor(Coordinator):
         observer: Observer,
         event_log: EventLog,
         on_done: Callable[[], None],
-        capture: CaptureHooks,
+        features: FeatureHooks,
         is_remote_hold_pending: Callable[[], bool],
         find_demotion_blocker: Callable[[], Awaitable[str | None]],
-        count_ready_slots: Callable[[], Awaitable[int]],
     ) -> None:
         self._settings = settings
         self._timeouts = settings.timeouts
@@ -75,7 +75,7 @@ class ActionExecutor(Coordinator):
         self._state_store = state_store
         self._id_generator = id_generator
         self._observer = observer
-        self._capture = capture
+        self._features = features
         self._on_done = on_done
         self._job: asyncio.Task[None] | None = None
         self._detached_position: WalPosition | None = None
@@ -90,7 +90,6 @@ class ActionExecutor(Coordinator):
         """The epoch of the last promotion request, and ``_start_count`` at that time."""
         self._is_remote_hold_pending = is_remote_hold_pending
         self._find_demotion_blocker = find_demotion_blocker
-        self._count_ready_slots = count_ready_slots
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
@@ -186,7 +185,7 @@ class ActionExecutor(Coordinator):
                 return
             await self._server.set_incarnation(incarnation)
             await self._state_store.set_incarnation(incarnation)
-            self._capture.reset()
+            self._features.capture.reset()
             self._observer.on_rewound()
             self._event_log.record("rewind.done", o.promised_epoch, rule, incarnation=incarnation)
 
@@ -223,16 +222,19 @@ class ActionExecutor(Coordinator):
 
     async def _ensure_captured(self, action: a.Action, trigger: CaptureTrigger, rule: str, o: Observation) -> bool:
         """Return True if no capture is due; otherwise start one. The node can still join elections meanwhile."""
-        if not self._capture.is_due(trigger, o):
+        if not self._features.capture.is_due(trigger, o):
             return True
-        if self._capture.is_snapshot_due(o):
-            self._capture.start_snapshot(o, rule)
-        if self._capture.waits_for_snapshot(o, rule):
+        if self._features.capture.is_snapshot_due(o):
+            self._features.capture.start_snapshot(o, rule)
+        if self._features.capture.waits_for_snapshot(o, rule):
             return False
-        if self._capture.delays_clients(o):
+        if self._features.capture.delays_clients(o):
             await self.cancel_job()
         self._start_job(
-            action, self._capture.capture(trigger, o, rule, self._report_progress), rebuilding=False, completes=False
+            action,
+            self._features.capture.capture(trigger, o, rule, self._report_progress),
+            rebuilding=False,
+            completes=False,
         )
         return False
 
@@ -256,7 +258,7 @@ class ActionExecutor(Coordinator):
         await self._server.set_incarnation(incarnation)
         await self._state_store.set_incarnation(incarnation)
         self._observer.on_cloned()
-        self._capture.reset()
+        self._features.capture.reset()
         self._event_log.record("clone.done", cluster_state.epoch, rule, source=source.node, incarnation=incarnation)
 
     async def restore_incarnation(self) -> bool:
@@ -279,15 +281,19 @@ class ActionExecutor(Coordinator):
         return incarnation
 
     async def _start(self, action: a.StartPostgres, rule: str, o: Observation) -> bool:
-        if self._capture.is_snapshot_due(o) and await self._server.is_crashed_primary():
-            self._capture.start_snapshot(o, rule)
-        if self._capture.waits_for_snapshot(o, rule):
+        if self._features.capture.is_snapshot_due(o) and await self._server.is_crashed_primary():
+            self._features.capture.start_snapshot(o, rule)
+        if self._features.capture.waits_for_snapshot(o, rule):
             return False
         follows = action.standby and o.leader_or_candidate != o.member
-        if follows and self._capture.is_due(CaptureTrigger.START, o) and await self._server.is_crashed_primary():
+        if (
+            follows
+            and self._features.capture.is_due(CaptureTrigger.START, o)
+            and await self._server.is_crashed_primary()
+        ):
             await self._ensure_captured(action, CaptureTrigger.START, rule, o)
             return False
-        if self._capture.in_progress:  # clients wait for this start
+        if self._features.capture.in_progress:  # clients wait for this start
             await self.cancel_job()
         await self._server.start(standby=action.standby)
         self.on_server_started()
@@ -297,7 +303,7 @@ class ActionExecutor(Coordinator):
     def on_server_started(self) -> None:
         """Discard what was known about the stopped data directory."""
         self._observer.on_started()
-        self._capture.reset()
+        self._features.capture.reset()
         self._start_count += 1
 
     async def _stop(self, action: a.StopPostgres, rule: str, o: Observation) -> bool:
@@ -385,7 +391,7 @@ class ActionExecutor(Coordinator):
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
         receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
         self._last_contact_ms = find_last_contact_ms(o, monotonic_ms() - receive_age_ms)
-        ready_slots = await self._count_ready_slots()
+        ready_slots = await self._features.count_ready_slots()
         participant = ElectionParticipant(
             o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified, ready_slots
         )

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from aiohttp import web
 
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import THROTTLE_REPORT_TTL_S
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, StoredStateError
-from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.postgres.instance import Instance
 from holdfast.system.cgroups import count_cpus
@@ -60,9 +59,7 @@ def _read_cpu_time_ms(pid: int) -> float:
     return round(1000 * time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED), 2)
 
 
-def build_routes(
-    instance: Instance | None, get_restriction: Callable[[], WriteRestriction | None]
-) -> list[ServiceRoute]:
+def build_routes(instance: Instance | None, hooks: FeatureHooks) -> list[ServiceRoute]:
     """Return the routes for a node's server, or for a witness if ``instance`` is None."""
     reports: dict[str, tuple[float, ThrottleReport]] = {}
 
@@ -84,7 +81,7 @@ def build_routes(
         except OSError as error:
             return build_error_response(HoldfastError(f"could not inspect the postmaster: {error.strerror}"))
         current_reports = tuple(report for _, report in reports.values())
-        activity = replace(activity, reports=current_reports, write_restriction=get_restriction())
+        activity = replace(activity, reports=current_reports, write_restriction=hooks.get_write_restriction())
         return web.json_response(body=activity.to_json())
 
     return [ServiceRoute(method, ACTIVITY_PATH, handle) for method in ("GET", "POST")]

@@ -14,8 +14,6 @@ from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateStore
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.region import RegionClient
-from holdfast.api.service import AgentContext
-from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.cluster_state import Member, Quorum
 from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
@@ -24,7 +22,6 @@ from holdfast.core.model.repair import LoginError
 from holdfast.core.model.server_view import ServerView, Upstream, WalSender
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.ha.observation import Observation
 from holdfast.postgres.rejoin import ProgressCallback
 
 
@@ -106,24 +103,6 @@ class LocalServer(ServerLifecycle, ServerReplication, ServerHealth, Protocol):
     """The PostgreSQL server that the HA loop manages."""
 
 
-class CaptureHooks(Protocol):
-    """The calls by which the HA loop has a failed data directory captured before it modifies it."""
-
-    in_progress: bool
-
-    def observe(self, o: Observation) -> None: ...
-    def is_due(self, trigger: CaptureTrigger, o: Observation) -> bool: ...
-    def is_snapshot_due(self, o: Observation) -> bool: ...
-    def start_snapshot(self, o: Observation, rule: str) -> None: ...
-    def waits_for_snapshot(self, o: Observation, rule: str) -> bool: ...
-    def delays_clients(self, o: Observation) -> bool: ...
-    async def capture(
-        self, trigger: CaptureTrigger, o: Observation, rule: str, report_progress: ProgressCallback
-    ) -> None: ...
-    def reset(self) -> None: ...
-    async def close(self) -> None: ...
-
-
 class AccessControl(Protocol):
     """The client authentication rules of the local server."""
 
@@ -143,7 +122,6 @@ class AgentDependencies:
     state_store: PersistentStateStore
     event_log: EventLog
     id_generator: IdGenerator
-    create_capture_hooks: Callable[[AgentContext], CaptureHooks]
     features: FeatureHooks
     access_control: AccessControl | None = None
     """None disables isolation of this node."""

@@ -111,7 +111,6 @@ class Agent:
         self.findings = HealthFindings(event_log, lambda: self.epoch)
         self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
         self._publisher = NodePublisher(dcs, keys, timeouts)
-        self._capture = dependencies.create_capture_hooks(self)
         self._features = features = dependencies.features
         self.region = RegionMonitor(dcs, self._dcs_cache, keys, timeouts, dependencies.region_client, self._wake.set)
         self.control = ClusterControl(
@@ -136,10 +135,9 @@ class Agent:
             self._observer,
             self.event_log,
             self._wake.set,
-            self._capture,
+            features,
             self.region.is_hold_pending,
             self.control.find_demotion_blocker,
-            features.count_ready_slots,
         )
         self._executor.bootstrapping = bootstrap
         self._lease_keeper = LeaseKeeper(server, dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set)
@@ -328,7 +326,7 @@ class Agent:
             watchdog_task.cancel()
             await self._fencing.close()
             await self._isolation.close()
-            await self._capture.close()
+            await self._features.capture.close()
             await self.event_log.flush()
             if not is_leaving:
                 await self._publisher.withdraw()
@@ -396,7 +394,7 @@ class Agent:
         self._update_pace(decision, o)
         self._health_recorder.record(o.health_status)
         self._peers.on_assessment(o.health_status)
-        self._capture.observe(o)
+        self._features.capture.observe(o)
         self._isolation.observe(o)
         self._fencing.observe(o)
         self._update_role(o)

@@ -25,7 +25,13 @@ from holdfast.api.monitoring.exposition import HEADERS, render_metrics
 from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import add_openapi_page
-from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response, identify_requester
+from holdfast.api.service import (
+    NotPrimaryError,
+    ServiceRoute,
+    build_error_response,
+    identify_requester,
+    list_feature_routes,
+)
 from holdfast.core.config.settings import ApiSettings
 from holdfast.core.config.timeouts import MAX_LEASE_MS
 from holdfast.core.model.cluster_state import Member
@@ -144,7 +150,8 @@ class AgentApi:
             tokens = Tokens(token, Tokens.from_file(settings.auth_token_file, "api.auth_token_file"))
             service_routes = [replace(r, tokens=tokens) if r.path in LOGIN_PATHS else r for r in service_routes]
         self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
-        add_openapi_page(self.server, "Holdfast agent", OPERATIONS, lambda route: route.tokens is not self._read_tokens)
+        operations = OPERATIONS | {route.name: route.operation for route in list_feature_routes()}
+        add_openapi_page(self.server, "Holdfast agent", operations, lambda route: route.tokens is not self._read_tokens)
 
     def _list_pages(self) -> dict[str, PublicHandler]:
         """Return the routes that need no token. They only report state that is in memory."""
@@ -177,7 +184,6 @@ class AgentApi:
             HttpRoute("POST", "/membership", self._wrap_control_handler(control.change_node), operator_tokens),
             HttpRoute("POST", "/region", self._wrap_control_handler(control.change_region), operator_tokens),
             HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
-            HttpRoute("POST", "/game-day", self._wrap_control_handler(control.request_game_day), operator_tokens),
             HttpRoute("POST", "/ramp", self._wrap_control_handler(control.control_ramp), operator_tokens),
             HttpRoute(
                 "POST", "/quarantine", self._wrap_control_handler(control.review_quarantined_query), operator_tokens

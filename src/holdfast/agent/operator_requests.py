@@ -427,9 +427,6 @@ class ClusterControl:
         self._record("switchover.unscheduled", self.epoch, timestamp)
         return True, "scheduled switchover cancelled"
 
-    async def request_game_day(self, body: dict[str, Any]) -> tuple[bool, str]:
-        return await self._features.start_game_day(body, CURRENT_REQUESTER.get())
-
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this."""
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())

@@ -14,7 +14,7 @@ import structlog
 from aiohttp import web
 
 from holdfast.agent.ha_loop import Agent
-from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.api.service import ServiceRoute, build_file_handler
 from holdfast.core.model.errors import StoredStateError
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
@@ -66,11 +66,11 @@ class PolicyCopier:
 
 def build_route(copier: PolicyCopier | None, state_dir: Path | None) -> ServiceRoute:
     """Return the route that sends the newest copy. A witness has none."""
-    file_route = build_file_route(POLICY_COPY_PATH, state_dir, re.escape(POLICY_COPY_FILE))
+    send_file = build_file_handler(state_dir, re.escape(POLICY_COPY_FILE))
 
     async def handle(request: web.Request) -> web.StreamResponse:
         if copier is not None and copier.unsaved is not None:
             return web.Response(body=copier.unsaved.to_json())
-        return await file_route.handler(request)
+        return await send_file(request)
 
-    return file_route._replace(handler=handle)
+    return ServiceRoute("GET", POLICY_COPY_PATH, handle, needs_cluster_token=True)

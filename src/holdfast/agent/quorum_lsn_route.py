@@ -20,7 +20,7 @@ from holdfast.postgres.session import NotAcceptingError
 
 _CLOSE_REASON_BYTES_MAX = 123
 """RFC 6455, section 5.5."""
-SlotRecorder = Callable[[str], Awaitable[None]]
+SlotRecorder = Callable[[str], Awaitable[object]]
 
 
 def build_quorum_lsn_route(instance: Instance | None, record_slot: SlotRecorder | None = None) -> ServiceRoute:

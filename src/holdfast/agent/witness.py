@@ -10,7 +10,7 @@ import structlog
 
 from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.feature_hooks import NO_FEATURES
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.fencing.command import FencingCommand
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.observation_builder import Observer, PollResult, find_leader_or_candidate
@@ -84,7 +84,7 @@ class Witness:
             timeouts,
             lambda: self._last_observation,
             self.build_report,
-            NO_FEATURES,
+            FeatureHooks(),
         )
         self.findings = HealthFindings(event_log, lambda: self.control.epoch)
         self._last_observation: Observation | None = None

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from typing import Any, Final
 
@@ -17,125 +16,20 @@ from psycopg.conninfo import make_conninfo
 from pydantic import ValidationError
 
 from holdfast.api.service import WorkerEnvironment
-from holdfast.api.worker import encode_error, get_method_types
+from holdfast.api.worker import MethodTable, encode_error, get_method_types
+from holdfast.core.features import import_parts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.features.deploy.apply.queries import ObjectManager
-from holdfast.features.incident.capture.repository import StoredCapture
-from holdfast.features.incident.reconcile.queries import KeyedTable
-from holdfast.features.monitoring.advisor.fact_reader import FactReader
-from holdfast.features.upgrade.importing.queries import Importer
-from holdfast.features.upgrade.inspection import CopySource
-from holdfast.features.upgrade.local.queries import UpgradedDatabase
-from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.system.resolver import ResolvingLoop
 
-_FACT_METHODS: Final = (
-    FactReader.read_server,
-    FactReader.sample_writers,
-    FactReader.list_tables,
-    FactReader.describe_table,
-    FactReader.list_indexes,
-    FactReader.list_sequences,
-    FactReader.count_scans,
-    FactReader.analyze_statements,
-)
-ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
-    CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
-    CopySource: (
-        CopySource.read_server,
-        CopySource.read_database,
-        CopySource.dump_roles,
-        CopySource.dump_schema,
-        CopySource.begin_copy,
-        CopySource.follow_copy,
-        CopySource.mark_wal,
-        CopySource.end_copy,
-    ),
-    FactReader: (*_FACT_METHODS, FactReader.read_statement_texts),
-    Importer: (
-        Importer.read_phase,
-        Importer.check,
-        Importer.begin,
-        Importer.copy_roles,
-        Importer.create_databases,
-        Importer.subscribe,
-        Importer.mark_source,
-        Importer.read_progress,
-        Importer.repair_copies,
-        Importer.analyze,
-        Importer.find_changes,
-        Importer.check_cutover,
-        Importer.close_source,
-        Importer.copy_unreplicated,
-        Importer.compare_rows,
-        Importer.commit,
-        Importer.reopen_source,
-        Importer.finish,
-        Importer.abort,
-    ),
-    ObjectManager: (
-        ObjectManager.read_parameter_types,
-        ObjectManager.read_catalog,
-        ObjectManager.read_extensions,
-        ObjectManager.list_missing_triggers,
-        ObjectManager.install_subscription_trigger,
-        ObjectManager.has_locale,
-        ObjectManager.change_roles,
-        ObjectManager.change_database,
-    ),
-    ReplicatedDatabases: (
-        ReplicatedDatabases.find_refusals,
-        ReplicatedDatabases.find_untrusted_code,
-        ReplicatedDatabases.prepare,
-        ReplicatedDatabases.create_slots,
-        ReplicatedDatabases.set_password,
-        ReplicatedDatabases.subscribe,
-        ReplicatedDatabases.set_synchronous,
-        ReplicatedDatabases.settle,
-        ReplicatedDatabases.check_publishers,
-        ReplicatedDatabases.write_markers,
-        ReplicatedDatabases.wait_for_markers,
-        ReplicatedDatabases.list_backends,
-        ReplicatedDatabases.terminate_work,
-        ReplicatedDatabases.close_fence,
-        ReplicatedDatabases.wait_for_writers,
-        ReplicatedDatabases.read_sequences,
-        ReplicatedDatabases.write_sequences,
-        ReplicatedDatabases.skip_to,
-        ReplicatedDatabases.read_definitions,
-        ReplicatedDatabases.list_unprepared_tables,
-        ReplicatedDatabases.record_template_versions,
-        ReplicatedDatabases.list_unreplicated_databases,
-        ReplicatedDatabases.read_large_object_versions,
-        ReplicatedDatabases.record_large_object_versions,
-        ReplicatedDatabases.list_changed_large_objects,
-        ReplicatedDatabases.record_shared_definitions,
-        ReplicatedDatabases.read_changed_definitions,
-        ReplicatedDatabases.stop_at_next_marker,
-        ReplicatedDatabases.take_publisher_snapshot,
-        ReplicatedDatabases.take_subscriber_snapshot,
-        ReplicatedDatabases.scan_tables,
-        ReplicatedDatabases.release_snapshot,
-        ReplicatedDatabases.remove,
-    ),
-    UpgradedDatabase: (
-        UpgradedDatabase.analyze_missing,
-        UpgradedDatabase.analyze_all,
-        UpgradedDatabase.update_extensions,
-    ),
-    KeyedTable: (KeyedTable.get_column_types, KeyedTable.is_unique, KeyedTable.fetch_rows),
-    StoredCapture: (StoredCapture.verify,),
-}
+ALLOWED_METHODS: Final[MethodTable] = {CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names)}
 """Everything that a holder of the cluster token can run. No method may accept SQL or a path."""
-
-READ_ONLY_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
-    CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
-    FactReader: _FACT_METHODS,
-    StoredCapture: (StoredCapture.verify,),
-}
+READ_ONLY_METHODS: Final[MethodTable] = dict(ALLOWED_METHODS)
 """The subset that a holder of the read-only token can run. These methods change no data and return none of a table."""
+for _feature in import_parts("worker"):
+    ALLOWED_METHODS.update(_feature.ALLOWED_METHODS)
+    READ_ONLY_METHODS.update(_feature.READ_ONLY_METHODS)
 
 _MAX_REQUEST_BYTES: Final = 256 * 1024**2
 _VERSION_HINT: Final = "Use the same version of Holdfast for the command and the agents"
@@ -167,11 +61,11 @@ class _Dispatcher:
         if cls is None:
             raise ConfigurationError(f"the agent does not provide {name}. {_VERSION_HINT}")
         self._check_right(name, is_read_only=cls in READ_ONLY_METHODS)
-        if cls is StoredCapture:
-            self._object = StoredCapture(self._environment.captures_dir, target)
-        else:
+        if hasattr(cls, "open"):
             dsn = make_conninfo(self._environment.conninfo, dbname=target)
             self._object = await self._stack.enter_async_context(cls.open(dsn, *arguments))
+        else:  # the target is a capture
+            self._object = cls(self._environment.captures_dir, target)
 
     async def _call(self, name: str, arguments: dict[str, Any]) -> Any:
         method = next((m for m in ALLOWED_METHODS.get(type(self._object), ()) if m.__name__ == name), None)

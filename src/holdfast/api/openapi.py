@@ -33,6 +33,22 @@ class Operation:
     media_type: str = JSON_TYPE
 
 
+@dataclass(frozen=True, slots=True)
+class RequestResult:
+    """The response to an operator request: status 200 if it was accepted, 409 if refused, 400 if malformed."""
+
+    ok: bool
+    message: str
+
+
+def describe_request(summary: str) -> Operation:
+    return Operation(summary, request=dict[str, Any], response=RequestResult)
+
+
+def describe_download(summary: str) -> Operation:
+    return Operation(summary, {"name": "Relative path of the file."}, media_type="application/octet-stream")
+
+
 class _SchemaGenerator(GenerateJsonSchema):
     def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> dict[str, Any]:
         return {}  # a type with its own serializer is described as any value

@@ -1,9 +1,4 @@
-"""The interface between an agent and the services that feature packages run in it.
-
-A service receives an `AgentContext` and the local `Instance`, and imports nothing from `holdfast.agent`.
-If a failover needs it, `holdfast.agent.run` creates it, runs its ``run`` method under `OptionalServices`, and serves
-its routes. For any other, `holdfast.agent.background.features` does so in the background process.
-"""
+"""The types that an agent's services use: their view of the agent, and their HTTP routes."""
 
 from __future__ import annotations
 
@@ -11,6 +6,7 @@ import asyncio
 import os
 import re
 import stat
+from collections.abc import Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,8 +15,10 @@ from typing import BinaryIO, Final, NamedTuple, Protocol
 from aiohttp import web
 
 from holdfast.api.agent_client import CHUNK_BYTES
+from holdfast.api.openapi import Operation
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import NodeSettings
+from holdfast.core.features import import_parts
 from holdfast.core.model.cluster_state import NodeRecord
 from holdfast.core.model.errors import ConfigurationError, FileAbsentError, HoldfastError
 from holdfast.core.model.json_record import JsonRecord
@@ -80,11 +78,40 @@ class ServiceRoute(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class Route:
+    """A feature's declaration of a route, which lets the agent check the token without importing the handler."""
+
+    method: str
+    path: str
+    operation: Operation
+    needs_cluster_token: bool = False
+    """See `ServiceRoute`."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.method} {self.path}"
+
+    def bind(self, handler: Handler) -> ServiceRoute:
+        return ServiceRoute(self.method, self.path, handler, self.needs_cluster_token)
+
+
+def list_feature_routes() -> list[Route]:
+    """Return every `Route` that the module ``routes`` of a feature defines."""
+    return [value for part in import_parts("routes") for value in vars(part).values() if isinstance(value, Route)]
+
+
+def bind_remaining_routes(served: Iterable[ServiceRoute], handler: Handler) -> list[ServiceRoute]:
+    """Return the features' routes that are not among ``served``, each with ``handler``."""
+    known = {(route.method, route.path) for route in served}
+    return [route.bind(handler) for route in list_feature_routes() if (route.method, route.path) not in known]
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerEnvironment(JsonRecord):
     """The access that an agent gives to its worker processes (`holdfast.api.worker`)."""
 
     conninfo: str = field(repr=False)
-    captures_dir: Path
+    captures_dir: Path | None
     is_read_only: bool = False
     """True if the worker may only run the methods that the read-only right permits."""
 
@@ -99,10 +126,11 @@ def build_error_response(error: HoldfastError) -> web.Response:
     return web.json_response({"ok": False, "message": str(error)}, status=status)
 
 
-def build_file_route(path: str, root: Path | None, allowed: str) -> ServiceRoute:
-    """Return a route that sends the file below ``root`` that the query parameter ``name`` names.
+def build_file_handler(root: Path | None, allowed: str) -> Handler:
+    """Return a handler that sends the file below ``root`` that the query parameter ``name`` names.
 
     ``name`` must match the regular expression ``allowed``. Without a ``root``, no file exists.
+    The route must need the cluster token.
     """
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -124,7 +152,7 @@ def build_file_route(path: str, root: Path | None, allowed: str) -> ServiceRoute
                 await response.write(chunk)
         return response
 
-    return ServiceRoute("GET", path, handle, needs_cluster_token=True)
+    return handle
 
 
 def _open_below(root: Path, name: str) -> BinaryIO:

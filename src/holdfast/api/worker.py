@@ -6,7 +6,7 @@ The command and the worker exchange JSON lines, which the agent relays over a We
     {"call": METHOD, "arguments": {NAME: VALUE}}   call one of its methods
 
 The worker answers each with ``{"result": ...}`` or ``{"error": ...}``. Values are converted according to the method's
-type annotations. `holdfast.agent.worker` lists the classes and methods that can be used.
+type annotations. `holdfast.agent.worker` collects the classes and methods that can be used.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import HoldfastError
 
 T = TypeVar("T")
+MethodTable = dict[Any, tuple[Callable[..., Any], ...]]
+"""Methods by their class."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -105,9 +105,13 @@ def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
     import_aiohttp(settings)
     from holdfast.agent.persistent_state import PersistentStateFile
     from holdfast.agent.run import run_node
+    from holdfast.core.features import import_parts
     from holdfast.system.disk import DiskExecutor
 
+    import_parts("agent")
+    import_parts("routes")
     if check:
+        import_parts("background")
         PersistentStateFile(settings.node.state_dir, DiskExecutor(), 0).load(settings.cluster.name)
         return
     daemon.reap_inherited_children()
@@ -139,7 +143,10 @@ def witness(config: Path, check: bool) -> None:
     _configure_logs(witness=settings.witness.name)
     import_aiohttp(settings)
     from holdfast.agent.run import run_witness
+    from holdfast.core.features import import_parts
 
+    import_parts("witness")
+    import_parts("routes")
     if not check:
         _run_voter(settings, settings.witness.name, lambda dcs: run_witness(settings, dcs, read_settings))
 

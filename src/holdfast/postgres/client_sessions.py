@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.features.monitoring.workload.types import ActiveSession, StatementId
+from holdfast.core.model.client_sessions import ActiveSession, StatementId
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import APPLICATION_NAME
 

@@ -77,17 +77,14 @@ class Server:
         installation: Installation,
         timeouts: Timeouts,
         state_dir: Path,
-        before_rewind: rejoin.BeforeRewind | None = None,
-        *,
-        seed: rejoin.Seed | None,
     ) -> None:
         """Raise ConfigurationError for invalid settings, and HostEnvironmentError if no OS user can run the server."""
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
         self.roles = RoleManager(self.instance)
         self._cpu_wait = CpuWaitMeter(self.instance.list_responding_pids)
         self._writes = activity_stats.WriteCounter()
-        self._before_rewind = before_rewind
-        self._seed = seed
+        self.before_rewind: rejoin.BeforeRewind | None = None
+        self.seed: rejoin.Seed | None = None
         self.crashes = CrashMonitor(self.instance)
         self.commit_waits = CommitWaitMonitor(self.instance)
         self.durability = DurabilityCheck(self.instance, self.commit_waits)
@@ -491,7 +488,7 @@ class Server:
         unusable), and ConfigurationError if it belongs to another cluster.
         """
         try:
-            return await rejoin.rewind(self.instance, source, local_end, progress, self._before_rewind)
+            return await rejoin.rewind(self.instance, source, local_end, progress, self.before_rewind)
         finally:
             await self.instance.inspect_data_dir()
 
@@ -502,7 +499,7 @@ class Server:
         or ConfigurationError (the directory belongs to another cluster).
         """
         try:
-            await rejoin.clone(self.instance, source, member, progress, self._seed)
+            await rejoin.clone(self.instance, source, member, progress, self.seed)
         finally:
             await self.instance.inspect_data_dir()
 

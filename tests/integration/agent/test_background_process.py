@@ -22,12 +22,9 @@ from holdfast.agent.background.child import BackgroundServices, run_child
 from holdfast.agent.background.context import BackgroundContext
 from holdfast.agent.background.interface import (
     REQUESTER_HEADER,
-    AgentRequest,
     AgentState,
-    BackgroundReport,
     Role,
     ServerAccess,
-    SetDumping,
 )
 from holdfast.agent.background.process import MAX_REQUESTS_PER_ROUTE, BackgroundProcess
 from holdfast.agent.findings import HealthFindings
@@ -38,7 +35,6 @@ from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.requester import USER_HEADER
-from holdfast.core.model.retention import NO_RETENTION_SETTING
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.postgres.installation import Installation
@@ -74,7 +70,7 @@ def create_services(directory: Path, context: BackgroundContext) -> BackgroundSe
             context.event_log.record("cache.cold", context.epoch, reason="test")
             context.replace_findings("test", [ALARM])
             try:
-                await context.call(SetDumping(True))
+                await context.call("a request")
             except PostgresError as error:
                 answer["error"] = str(error)
         return web.json_response(answer, status=202)
@@ -87,7 +83,7 @@ def create_services(directory: Path, context: BackgroundContext) -> BackgroundSe
         finally:
             (directory / "ended").touch()
 
-    return BackgroundServices([follow_role], [ServiceRoute("POST", "/test", handle)], lambda: b"up 1", BackgroundReport)
+    return BackgroundServices([follow_role], [ServiceRoute("POST", "/test", handle)], lambda: b"up 1", dict)
 
 
 async def wait_until(condition: Callable[[], object]) -> None:
@@ -96,7 +92,7 @@ async def wait_until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def refuse(request: AgentRequest) -> object:
+async def refuse(request: object) -> object:
     raise NotAcceptingError(f"refused {request}", starting=True)
 
 
@@ -113,10 +109,9 @@ class Parent:
             topology=ClusterTopology("main"),
             nodes=(),
             leader=None,
-            server=ServerAccess(None, settings.postgres, installation, "", ClusterConfig(), {}),
-            archivers=(),
-            retention=NO_RETENTION_SETTING,
-            backed_up_changes=0,
+            server=ServerAccess(None, settings.postgres, installation, "", ClusterConfig(), {}, None),
+            cluster_state=None,
+            shared={},
             is_short_of_resources=False,
         )
         main = partial(run_child, settings, partial(create_services, directory), timeouts)
@@ -138,12 +133,9 @@ class Parent:
 
 @contextlib.asynccontextmanager
 async def run_parent(directory: Path, timeouts: BackgroundTimeouts = TIMEOUTS) -> AsyncIterator[Parent]:
-    async def fail(request: web.Request) -> web.Response:
-        raise AssertionError("the request was not forwarded")
-
     await run_on_disk_thread(os.getpid)  # leaves an idle thread, which the child does not have
     parent = Parent(directory, timeouts)
-    route = parent.process.forward(ServiceRoute("POST", "/test", fail))
+    route = ServiceRoute("POST", "/test", parent.process.forward)
     server = HttpServer({}, [HttpRoute(route.method, route.path, route.handler, ["t"])])
     services = OptionalServices(parent.settings.timeouts, partial(parent.findings.replace, "services"))
     task = asyncio.create_task(services.run(parent.process.run))

@@ -40,7 +40,7 @@ from holdfast.postgres.server import Server
 
 async def main():
     settings = PostgresSettings.model_validate_json(sys.argv[1])
-    server = Server(settings, "a", find_installation(Path(sys.argv[2])), Timeouts(), Path(sys.argv[3]), seed=None)
+    server = Server(settings, "a", find_installation(Path(sys.argv[2])), Timeouts(), Path(sys.argv[3]))
     await server.start(standby=False)
     print(server.pid, flush=True)
     await asyncio.sleep(3600)

@@ -92,9 +92,8 @@ class Lab:
             self.installation,
             timeouts or Timeouts(),
             self.root / node / "state",
-            report_lost_transactions,
-            seed=None,
         )
+        server.before_rewind = report_lost_transactions
         self.servers.append(server)
         return server
 

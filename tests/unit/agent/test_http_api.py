@@ -14,12 +14,13 @@ from holdfast.agent.http_api import AgentApi
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
-from holdfast.agent.run import _run_until_stopped, build_service_routes
+from holdfast.agent.run import _run_until_stopped, assemble_witness
 from holdfast.agent.witness import Witness
 from holdfast.core.config.settings import WitnessSettings
 from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha.growth import MemberAnnouncement
+from holdfast.system.security.tokens import Tokens
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.flood import exchange, flood, read_until_closed
 from tests.support.ha.builders import N1, N2, at, observation, peer, report
@@ -85,7 +86,12 @@ def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
     clients = HttpPeerClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
     witness = Witness(settings, dcs, *clients, EventLog(dcs, "w", timeouts))
     return witness, AgentApi(
-        settings.api, "operator", witness, build_service_routes(settings, witness), read_token="reader", events={}
+        settings.api,
+        "operator",
+        witness,
+        assemble_witness(ProcessControl(witness, settings), settings, Tokens("operator"), dcs).routes,
+        read_token="reader",
+        events={},
     )
 
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from holdfast.agent import login_monitor
-from holdfast.agent.feature_hooks import NO_FEATURES
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.core.model.repair import LoginError
 from tests.support.ha.builders import TIMEOUTS, observation
 
@@ -25,7 +25,7 @@ async def test_login_that_crashes_is_repeated_after_growing_pauses(
 
     monkeypatch.setattr(login_monitor, "monotonic_ms", lambda: minute * 60_000)
     server = AsyncMock(try_login=try_login, list_databases=AsyncMock(return_value=["shop"]))
-    monitor = login_monitor.LoginMonitor(server, TIMEOUTS, observation, NO_FEATURES)
+    monitor = login_monitor.LoginMonitor(server, TIMEOUTS, observation, FeatureHooks())
     while minute < 100:
         await monitor._test_databases(observation())
         minute += 1

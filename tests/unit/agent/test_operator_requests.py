@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.agent.action_executor import ActionExecutor
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.feature_hooks import NO_FEATURES, FeatureHooks
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.membership import delete_node_records
 from holdfast.agent.operator_requests import ClusterControl, ControlledServer
@@ -40,14 +40,22 @@ def dcs() -> MemoryDcs:
 
 
 def stale_control(
-    dcs: MemoryDcs, name: str, o: Observation | None = None, features: FeatureHooks = NO_FEATURES
+    dcs: MemoryDcs, name: str, o: Observation | None = None, features: FeatureHooks | None = None
 ) -> ClusterControl:
     """Return the control of an agent whose cache has the cluster state but receives no later updates."""
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), 1)
     event_log = EventLog(dcs, name, TIMEOUTS)
     return ClusterControl(
-        cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: o, lambda: report(N1), features
+        cast(ControlledServer, None),
+        dcs,
+        cache,
+        KEYS,
+        event_log,
+        TIMEOUTS,
+        lambda: o,
+        lambda: report(N1),
+        features or FeatureHooks(),
     )
 
 
@@ -157,8 +165,7 @@ async def test_primary_reports_a_synchronous_standby_in_its_own_zone(dcs: Memory
 async def test_switchover_needs_each_loss_to_be_accepted(
     dcs: MemoryDcs, force: bool, lose_slots: bool, hint: str
 ) -> None:
-    features = replace(
-        NO_FEATURES,
+    features = FeatureHooks(
         list_slots_not_ready=AsyncMock(return_value=["feed is not ready"]),
         list_logical_slots=AsyncMock(return_value=["feed"]),
         list_unlogged_tables=AsyncMock(return_value=["cache"]),
@@ -182,7 +189,7 @@ async def test_slot_created_during_the_checkpoint_prevents_the_switchover(dcs: M
     server = AsyncMock(checkpoint=AsyncMock(side_effect=lambda: problems.append("feed is not ready")))
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), 1)
-    features = replace(NO_FEATURES, list_slots_not_ready=AsyncMock(return_value=problems))
+    features = FeatureHooks(list_slots_not_ready=AsyncMock(return_value=problems))
     control = ClusterControl(
         server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
     )
@@ -204,7 +211,7 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
     assert revision is not None
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(o.cluster_state, revision)
-    features = replace(NO_FEATURES, list_unlogged_tables=AsyncMock(return_value=tables))
+    features = FeatureHooks(list_unlogged_tables=AsyncMock(return_value=tables))
     control = ClusterControl(
         server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o, lambda: report(N1), features
     )
@@ -227,7 +234,15 @@ async def test_failed_rehearsal_refuses_a_switchover_only_while_its_proxy_runs(
     if is_running:
         cache.proxy_epochs[f"{KEYS.proxy_epoch('a')}/1"] = 1
     control = ClusterControl(
-        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), NO_FEATURES
+        AsyncMock(),
+        dcs,
+        cache,
+        KEYS,
+        EventLog(dcs, "n1", TIMEOUTS),
+        TIMEOUTS,
+        leading,
+        lambda: report(N1),
+        FeatureHooks(),
     )
     started, message = await control.switchover("n2")
     assert started is not is_running
@@ -245,7 +260,7 @@ async def test_switchover_of_a_shutdown_survives_a_state_change_during_the_hold(
             cache.update_cluster_state(changed, await dcs.put(KEYS.cluster_state, changed.to_json()))
         return []
 
-    features = replace(NO_FEATURES, list_backends=list_backends)
+    features = FeatureHooks(list_backends=list_backends)
     control = ClusterControl(
         AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
     )
@@ -259,7 +274,7 @@ async def start_switchover(dcs: MemoryDcs, *, force: bool, lose_slots: bool) -> 
     assert revision is not None
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), revision)
-    features = replace(NO_FEATURES, list_logical_slots=AsyncMock(return_value=["ready"]))
+    features = FeatureHooks(list_logical_slots=AsyncMock(return_value=["ready"]))
     control = ClusterControl(
         AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
     )
@@ -294,8 +309,8 @@ async def test_loss_that_arises_during_the_drain_aborts_the_switchover_unless_ac
     dcs: MemoryDcs, slots: object, files: object, force: bool, lose_slots: bool, is_aborted: bool
 ) -> None:
     control = await start_switchover(dcs, force=force, lose_slots=lose_slots)
-    control._features = replace(
-        NO_FEATURES, list_logical_slots=AsyncMock(side_effect=slots), list_unlogged_files=AsyncMock(side_effect=files)
+    control._features = FeatureHooks(
+        list_logical_slots=AsyncMock(side_effect=slots), list_unlogged_files=AsyncMock(side_effect=files)
     )
     expected = a.StartPostgres(standby=False) if is_aborted else a.OpenSwitchoverEpoch(N2)
     assert await decide_after_shutdown(control) == (expected,)

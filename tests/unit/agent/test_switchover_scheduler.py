@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.feature_hooks import NO_FEATURES
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
 from holdfast.core.config.timeouts import Timeouts
@@ -31,7 +31,7 @@ async def test_lost_dcs_response_records_missed_switchover() -> None:
     await dcs.put(KEYS.planned_switchover, PlannedSwitchover("n2", 1).to_json())
     cache, event_log = DcsCache(dcs, KEYS, lambda: None), EventLog(dcs, "n1", TIMEOUTS)
     control = ClusterControl(
-        cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None, Mock(), NO_FEATURES
+        cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None, Mock(), FeatureHooks()
     )
     scheduler = SwitchoverScheduler(dcs, cache, KEYS, TIMEOUTS, control, event_log, lambda: True, lambda: 2)
     cache_task = asyncio.create_task(cache.run())

@@ -18,7 +18,8 @@ from holdfast import __version__
 from holdfast.agent.api_operations import OPERATIONS
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.probes import HttpPeerClient
-from holdfast.agent.run import build_service_routes
+from holdfast.agent.process_control import ProcessControl
+from holdfast.agent.run import assemble_witness
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.service import ServiceRoute
 from holdfast.core.config.settings import WitnessSettings
@@ -49,7 +50,10 @@ async def api(tmp_path: Path, port: int) -> AsyncIterator[AgentApi]:
         }
     )
     backend = Mock(**{"has_polled.return_value": False})
-    routes = [*build_service_routes(settings, backend), ServiceRoute("PUT", "/undocumented", respond)]
+    routes = [
+        *assemble_witness(ProcessControl(backend, settings), settings, Mock(), Mock()).routes,
+        ServiceRoute("PUT", "/undocumented", respond),
+    ]
     api = AgentApi(settings.api, "operator", backend, routes, events={}, read_token="reader")
     await api.start()
     yield api

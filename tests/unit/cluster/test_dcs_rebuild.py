@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from holdfast.api.service import build_file_route
+from holdfast.api.service import ServiceRoute, build_file_handler
 from holdfast.cluster.dcs_rebuild import apply_rebuild, propose_rebuild
 from holdfast.core.config.policy import DEFAULT_POLICY, MAX_BACKUP_RETENTION_DAYS, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -26,7 +26,9 @@ async def rebuild(
     directory: Path, *ignored: str, route: str = POLICY_COPY_PATH, stored: Policy | None = None
 ) -> tuple[Policy, bool]:
     """Return the resulting policy, and whether the plan has named it as a risk."""
-    async with serve_routes(directory, build_file_route(route, directory, POLICY_COPY_FILE)) as cluster:
+    async with serve_routes(
+        directory, ServiceRoute("GET", route, build_file_handler(directory, POLICY_COPY_FILE))
+    ) as cluster:
         cluster._dcs = MemoryDcs("main")
         cluster.topology = replace(cluster.topology, nodes=(NODE, *ignored), is_complete=True)
         if stored is not None:

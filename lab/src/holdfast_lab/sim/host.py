@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from holdfast.agent.dependencies import AgentDependencies
-from holdfast.agent.feature_hooks import NO_FEATURES
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.persistent_state import PersistentState, PersistentStateStore
 from holdfast.agent.region import RegionClient
@@ -102,11 +102,11 @@ class SimulatedHost(SimulatedMachine):
             state_store=SimulatedStateStore(self),
             event_log=TraceEventLog(self, dcs, timeouts),
             id_generator=self._factory.create_id_generator(env, self.name),
-            create_capture_hooks=lambda agent: CaptureManager(agent, SimulatedCollector()),
-            features=NO_FEATURES,
+            features=FeatureHooks(),
             region_client=self.region_client,
         )
         self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)
+        dependencies.features.capture = CaptureManager(agent, SimulatedCollector())
         agent.services.propagates = True
         return self._run_agent(agent)
 

@@ -6,11 +6,11 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import TypeVar, cast
 
 from pydantic import JsonValue
 
 from holdfast.agent.background.interface import (
-    AgentRequest,
     AgentState,
     BackgroundReport,
     Call,
@@ -40,6 +40,8 @@ from holdfast.system.clock import monotonic_ms
 from holdfast.system.resolver import use_published_address
 from holdfast.system.services import OptionalServices
 from holdfast.system.waiting import Wait
+
+T = TypeVar("T")
 
 
 class _ForwardedEventLog(EventLog):
@@ -77,6 +79,7 @@ class _ObservedInstance(Instance):
         self.password = access.password or self.password
         self.configuration.cluster_config = access.cluster_config
         self.configuration.node_parameters = access.node_parameters
+        self.startup_settings = access.startup_settings
 
     @property
     def postmaster_pid(self) -> int | None:
@@ -108,7 +111,7 @@ class BackgroundContext:
         self._report = resources.report
         self._stream = stream
         self._timeouts = timeouts
-        self._build_report: Callable[[], BackgroundReport] = BackgroundReport
+        self._build_report: Callable[[], BackgroundReport] = dict
         self._applied: AgentState | None = None
         self._findings: dict[str, tuple[Finding, ...]] = {}
         self._call_ids = itertools.count()
@@ -180,6 +183,10 @@ class BackgroundContext:
     def is_short_of_resources(self) -> bool:
         return self.state.is_short_of_resources
 
+    def get_shared(self, kind: type[T]) -> T:
+        """Return the newest value that the agent's process provides in `NodeAssembly.shared`."""
+        return cast(T, self.state.shared[kind])
+
     def replace_findings(self, check: str, findings: Iterable[Finding]) -> None:
         """Replace the findings of ``check`` in the node's report. Only a change wakes the agent."""
         current = tuple(findings)
@@ -200,8 +207,8 @@ class BackgroundContext:
         self._report.publish(self._build_report(), monotonic_ms())
         self._stream.send(event)
 
-    async def call(self, request: AgentRequest) -> object:
-        """Have the agent execute a request, and return the result. Raises its `HoldfastError`."""
+    async def call(self, request: object) -> object:
+        """Return the result of the request's handler in `NodeAssembly.calls`. Raises its `HoldfastError`."""
         if self._is_closed:
             raise NotPrimaryError(f"the agent of {self.settings.node.name} is stopping: run the command again")
         call_id = next(self._call_ids)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 import socket
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
@@ -15,15 +16,11 @@ from pydantic import JsonValue
 
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import PostgresSettings
-from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.cluster_config import ClusterConfig
-from holdfast.core.model.cluster_state import NodeRecord
+from holdfast.core.model.cluster_state import ClusterState, NodeRecord
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding
-from holdfast.core.model.retention import RetentionSetting
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.features.backup.archiver import ArchiverView
-from holdfast.features.backup.archiver_client import EnableArchiving, WaitForArchive
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.system.shared_value import SharedValue
@@ -62,6 +59,7 @@ class ServerAccess:
     password: str
     cluster_config: ClusterConfig
     node_parameters: dict[str, str]
+    startup_settings: dict[str, str] | None
 
     @classmethod
     def from_instance(cls, instance: Instance) -> ServerAccess:
@@ -72,6 +70,7 @@ class ServerAccess:
             instance.password,
             instance.configuration.cluster_config,
             instance.configuration.node_parameters,
+            instance.startup_settings,
         )
 
 
@@ -86,27 +85,14 @@ class AgentState:
     nodes: tuple[NodeRecord, ...]
     leader: NodeRecord | None
     server: ServerAccess
-    archivers: tuple[ArchiverView, ...]
-    retention: RetentionSetting
-    backed_up_changes: int
     is_short_of_resources: bool
+    cluster_state: ClusterState | None
+    shared: Mapping[type, object]
+    """The values of `NodeAssembly.shared`."""
 
 
-@dataclass(frozen=True, slots=True)
-class BackgroundReport:
-    """The child's parts of the `NodeReport`. Its publication is also the child's heartbeat."""
-
-    delayed_standby: DelayedStandbyReport | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class SetDumping:
-    """A call of `holdfast.features.backup.logical.set_dumping`, because only the agent writes the server's configuration."""
-
-    is_dumping: bool
-
-
-AgentRequest = EnableArchiving | WaitForArchive | SetDumping
+BackgroundReport = Mapping[str, object]
+"""The child's fields of the `NodeReport`. Their publication is also the child's heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +100,7 @@ class Call:
     """A request that the agent answers with a `Reply`."""
 
     id: int
-    request: AgentRequest
+    request: object
 
 
 @dataclass(frozen=True, slots=True)

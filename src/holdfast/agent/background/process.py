@@ -11,10 +11,11 @@ import json
 import os
 import signal
 import socket
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import astuple, replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import structlog
@@ -24,7 +25,6 @@ from yarl import URL
 from holdfast.agent.background.interface import (
     METRICS_PATH,
     REQUESTER_HEADER,
-    AgentRequest,
     AgentState,
     BackgroundReport,
     Call,
@@ -37,7 +37,7 @@ from holdfast.agent.background.interface import (
     Reply,
 )
 from holdfast.agent.findings import HealthFindings
-from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response, identify_requester
+from holdfast.api.service import NotPrimaryError, build_error_response, identify_requester
 from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model import errors
 from holdfast.core.model.findings import Finding, Severity
@@ -89,7 +89,7 @@ class BackgroundProcess:
         self,
         main: Callable[[ChildResources], None],
         build_state: Callable[[], AgentState],
-        execute: Callable[[AgentRequest], Awaitable[object]],
+        execute: Callable[[object], Awaitable[object]],
         event_log: EventLog,
         findings: HealthFindings,
         timeouts: BackgroundTimeouts,
@@ -103,6 +103,9 @@ class BackgroundProcess:
         self._has_changed = asyncio.Event()
         self._report: SharedValue[BackgroundReport] | None = None
         self._http: aiohttp.ClientSession | None = None
+        self._capacities = defaultdict[tuple[str, str], asyncio.Semaphore](
+            partial(asyncio.Semaphore, MAX_REQUESTS_PER_ROUTE)
+        )
         self._metrics = b""
         self._metrics_expire_ms = 0
         self._metrics_request: asyncio.Task[None] | None = None
@@ -116,10 +119,8 @@ class BackgroundProcess:
         self._has_changed.set()
 
     def extend_report(self, report: NodeReport) -> NodeReport:
-        parts = self._read_current_report()
-        if parts is None or parts.delayed_standby is None:
-            return report
-        return replace(report, delayed_standby=parts.delayed_standby)
+        fields: Mapping[str, Any] | None = self._read_current_report()
+        return replace(report, **fields) if fields else report
 
     def _read_current_report(self) -> BackgroundReport | None:
         if self._report is None:
@@ -135,7 +136,7 @@ class BackgroundProcess:
     async def _run_child(self) -> None:
         async with contextlib.AsyncExitStack() as stack:
             state = SharedValue(self._build_state(), monotonic_ms())
-            report = SharedValue(BackgroundReport(), self._heartbeat_ms)
+            report = SharedValue[BackgroundReport]({}, self._heartbeat_ms)
             own_end, child_end = socket.socketpair()
             stack.enter_context(own_end)
             # The agent keeps this open, so that no other process can take the name if the child dies.
@@ -237,17 +238,13 @@ class BackgroundProcess:
         self._http = None
         self._metrics = b""
 
-    def forward(self, route: ServiceRoute) -> ServiceRoute:
-        """Return a route with the same path and right, whose requests the child answers."""
-        capacity = asyncio.Semaphore(MAX_REQUESTS_PER_ROUTE)
-
-        async def handle(request: web.Request) -> web.Response:
-            if capacity.locked():
-                return _refuse("has too many requests")
-            async with capacity:
-                return await self._relay(request)
-
-        return route._replace(handler=handle)
+    async def forward(self, request: web.Request) -> web.Response:
+        """Have the child answer a request whose token has been checked."""
+        capacity = self._capacities[request.method, request.path]
+        if capacity.locked():
+            return _refuse("has too many requests")
+        async with capacity:
+            return await self._relay(request)
 
     async def _relay(self, request: web.Request) -> web.Response:
         if self._http is None or self._http.closed:

@@ -22,7 +22,6 @@ from holdfast.features.adopt import files
 from holdfast.features.adopt.adopt import open_state_store
 from holdfast.features.adopt.queries import RunningServer, wait_until
 from holdfast.features.adopt.types import Plan, ServerFacts
-from holdfast.features.cdc.queries import list_marked
 from holdfast.ha.durability import is_async
 from holdfast.postgres.config import (
     CONF_FILE,
@@ -35,6 +34,7 @@ from holdfast.postgres.config import (
     read_settings,
 )
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.logical_slots import list_marked
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import AGENT_SLOTS

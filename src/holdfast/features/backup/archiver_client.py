@@ -10,6 +10,7 @@ from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import TimelineHistory
+from holdfast.core.model.retention import RetentionSetting
 from holdfast.features.backup.archiver import ArchiverView
 from holdfast.features.backup.catalog import choose_version
 from holdfast.features.backup.repository import Repository, list_clusters, open_repository
@@ -29,6 +30,22 @@ class WaitForArchive:
 
     repository: int
     lsn: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetDumping:
+    """A switch of the hot_standby_feedback that a dump needs, because only the agent writes the configuration."""
+
+    is_dumping: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SharedState:
+    """What the backup jobs read from the agent's process. See `DcsCache` for the last two fields."""
+
+    archivers: tuple[ArchiverView, ...]
+    retention: RetentionSetting
+    backed_up_changes: int
 
 
 class ArchiverClient:

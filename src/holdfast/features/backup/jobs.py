@@ -30,7 +30,8 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.json_record import get_adapter
 from holdfast.dcs.interface import DcsLease
-from holdfast.features.backup.types import JOB_PATH, JobAccess, JobProgress, JobStatus
+from holdfast.features.backup import routes
+from holdfast.features.backup.types import JobAccess, JobProgress, JobStatus
 from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
 
@@ -194,12 +195,10 @@ class JobRunner:
         self._jobs[job_id] = replace(self._jobs[job_id], **changes)
 
 
-def build_routes(runner: JobRunner | None) -> list[ServiceRoute]:
-    """Return the routes that start, show and cancel a job. ``runner`` is None on a witness."""
+def build_routes(runner: JobRunner) -> list[ServiceRoute]:
+    """Return the routes that start, show and cancel a job."""
 
     async def handle(request: web.Request) -> web.Response:
-        if runner is None:
-            raise web.HTTPNotFound
         job_id = request.query.get("id", "")
         try:
             if request.method == "POST":
@@ -216,4 +215,4 @@ def build_routes(runner: JobRunner | None) -> list[ServiceRoute]:
             return build_error_response(BackupError("the agent does not know the job, because it has been restarted"))
         return web.json_response(body=job.to_json())
 
-    return [ServiceRoute(method, JOB_PATH, handle, needs_cluster_token=True) for method in ("POST", "GET", "DELETE")]
+    return [route.bind(handle) for route in (routes.START_JOB, routes.GET_JOB, routes.CANCEL_JOB)]

@@ -72,15 +72,6 @@ class _ChecksumStream:
         return data
 
 
-async def set_dumping(instance: Instance, is_dumping: bool) -> None:
-    """Switch the hot_standby_feedback that a dump needs, in the agent's process. Raises `PostgresError`."""
-    if not (is_dumping or instance.configuration.is_dumping):
-        return
-    instance.configuration.is_dumping = is_dumping
-    if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
-        await instance.apply_config()
-
-
 @asynccontextmanager
 async def send_feedback(switch: Callable[[bool], Awaitable[None]]) -> AsyncIterator[None]:
     """Keep vacuuming on the primary from cancelling a dump on a standby. ``switch`` reaches `set_dumping`."""

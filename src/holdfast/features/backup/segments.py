@@ -16,10 +16,12 @@ import aiohttp
 from aiohttp import web
 
 from holdfast.api.agent_client import AgentClient
-from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.api.service import ServiceRoute, build_file_handler
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.errors import FileAbsentError, HoldfastError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.features.backup import routes
+from holdfast.features.backup.types import SEGMENT_PATH
 from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
 from holdfast.system.account import OsUser
 from holdfast.system.disk import run_on_disk_thread
@@ -28,7 +30,6 @@ from holdfast.system.files import sync_directory, write_atomically
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
 
-SEGMENT_PATH = "/wal/segment"
 _NAME_PATTERN = r"[0-9A-F]{24}"
 _PAGE_ADDRESS = struct.Struct("=8xQ")
 """``xlp_pageaddr`` of ``XLogPageHeaderData``."""
@@ -94,22 +95,22 @@ def holds_segment(path: Path, start_lsn: int, segment_bytes: int) -> bool:
     return size == segment_bytes and _PAGE_ADDRESS.unpack(header) == (start_lsn,)
 
 
-def build_segment_route(find_wal: Callable[[], LocalWal | None] | None) -> ServiceRoute:
-    """Return the route that sends a complete segment. ``find_wal`` is None on a witness.
+def build_segment_route(find_wal: Callable[[], LocalWal | None]) -> ServiceRoute:
+    """Return the route that sends a complete segment.
 
     The name, which the primary takes from the committed history, identifies the content: a timeline has one writer.
     """
 
     async def handle(request: web.Request) -> web.StreamResponse:
         name = request.query.get("name", "")
-        wal = None if find_wal is None else find_wal()
-        if wal is None and find_wal is not None:
+        wal = find_wal()
+        if wal is None:
             raise web.HTTPServiceUnavailable(text="the server is not running")
-        if wal is None or not re.fullmatch(_NAME_PATTERN, name) or not wal.is_complete(name):
+        if not re.fullmatch(_NAME_PATTERN, name) or not wal.is_complete(name):
             raise web.HTTPNotFound(text=FileAbsentError.TEXT)
-        return await build_file_route(SEGMENT_PATH, wal.directory, _NAME_PATTERN).handler(request)
+        return await build_file_handler(wal.directory, _NAME_PATTERN)(request)
 
-    return ServiceRoute("GET", SEGMENT_PATH, handle, needs_cluster_token=True)
+    return routes.GET_SEGMENT.bind(handle)
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.backup import catalog, logical, rules
+from holdfast.features.backup import catalog, logical, routes, rules
 from holdfast.features.backup.archiver_client import ArchiverClient
 from holdfast.features.backup.configuration_recorder import ConfigurationRecorder
 from holdfast.features.backup.engines.programs import find_pgbackrest_problem
@@ -46,7 +46,6 @@ from holdfast.features.backup.recovery import find_programs, remove_leftovers
 from holdfast.features.backup.repository import NewVersionError, Repository
 from holdfast.features.backup.summary import Attempts, BackupListing, BackupSummary, EarlierVersion, ExpiryPlan
 from holdfast.features.backup.types import (
-    LISTING_PATH,
     NOT_CONFIGURED,
     BackupKind,
     BackupRecord,
@@ -536,15 +535,13 @@ def register_restore_points(runner: JobRunner, services: Sequence[BackupService]
 
 
 def build_route(services: Sequence[BackupService]) -> ServiceRoute:
-    """Return the route that lists the backups. A witness has no ``services``."""
+    """Return the route that lists the backups."""
 
     async def handle(request: web.Request) -> web.Response:
-        if not services:
-            raise web.HTTPNotFound
         service = services[1 if request.query.get("repo") == "2" else 0]
         try:
             return web.json_response(body=(await service.read_listing()).to_json())
         except HoldfastError as error:
             return build_error_response(error)
 
-    return ServiceRoute("GET", LISTING_PATH, handle)
+    return routes.LIST_BACKUPS.bind(handle)

@@ -18,6 +18,7 @@ UNLOGGED_ON_STANDBY = "a standby cannot read unlogged relations"
 NOT_CONFIGURED = "no backup repository is configured"
 DUMP_LABEL_SUFFIX = "L"
 JOB_PATH = "/job"
+SEGMENT_PATH = "/wal/segment"
 LISTING_PATH = "/backups"
 
 JobProgress = Callable[[str, float | None], None]
@@ -161,7 +162,7 @@ class JobAccess(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class JobStatus(JsonRecord):
-    """A job of an agent (`holdfast.features.backup.jobs`). ``fraction`` is the completed part of ``phase``, if it is known."""
+    """A job of an agent (`backup.jobs`). ``fraction`` is the completed part of ``phase``, if it is known."""
 
     id: str
     kind: str

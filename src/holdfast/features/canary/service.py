@@ -19,7 +19,8 @@ from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.json_record import JsonRecord
-from holdfast.features.canary.types import TRIAL_PATH, TrialRequest, TrialStatus
+from holdfast.features.canary import routes
+from holdfast.features.canary.types import TrialRequest, TrialStatus
 from holdfast.postgres.installation import Installation, inspect_bin_dir
 from holdfast.postgres.instance import Instance
 from holdfast.system import schedule
@@ -207,13 +208,11 @@ class TrialService:
         self._has_trial.clear()
 
 
-def build_route(service: TrialService | None) -> ServiceRoute:
-    """Return ``POST /canary``; ``service`` is None on a witness."""
+def build_route(service: TrialService) -> ServiceRoute:
+    """Return ``POST /canary``."""
 
     async def handle(request: web.Request) -> web.Response:
         try:
-            if service is None:
-                raise ConfigurationError("a witness has no PostgreSQL server")
             status = await service.handle(TrialRequest.from_json(await request.read()))
         except StoredStateError as error:
             return build_error_response(ConfigurationError(str(error)))
@@ -221,4 +220,4 @@ def build_route(service: TrialService | None) -> ServiceRoute:
             return build_error_response(error if isinstance(error, HoldfastError) else HoldfastError(str(error)))
         return web.json_response(body=status.to_json())
 
-    return ServiceRoute("POST", TRIAL_PATH, handle, needs_cluster_token=True)
+    return routes.CHANGE_TRIAL.bind(handle)

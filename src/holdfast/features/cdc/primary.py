@@ -15,7 +15,7 @@ from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.features.cdc import rules
-from holdfast.features.cdc.queries import SlotStore, is_logical
+from holdfast.features.cdc.queries import SlotStore
 from holdfast.features.cdc.types import (
     Slot,
     SlotMarker,
@@ -27,6 +27,7 @@ from holdfast.features.cdc.types import (
 )
 from holdfast.ha.observation import Observation
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.logical_slots import is_logical
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
 from holdfast.system.clock import monotonic_ms
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import struct
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -17,13 +16,11 @@ from holdfast.features.cdc.types import TABLE_SYNC_NAME, Slot, SlotFiles, SlotMa
 from holdfast.postgres.config import get_slot_node
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.logical_slots import MARKER_FILE, list_marked, list_persistent
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, sync_directory, write_durably
 
-_MARKER_FILE: Final = "holdfast.json"
-_STATE_FIELDS: Final = struct.Struct("=80xII")
-"""The database and the persistency in a slot's state file, after its header and name (``ReplicationSlotOnDisk``)."""
 _SLOTS_QUERY: Final = """
 SELECT s.slot_name, s.database, s.plugin, s.confirmed_flush_lsn::text, s.restart_lsn::text,
        s.catalog_xmin::text::bigint, s.two_phase, s.temporary, s.wal_status IS NOT DISTINCT FROM 'lost',
@@ -64,37 +61,10 @@ SELECT pg_terminate_backend(active_pid, 300) FROM pg_replication_slots
 """
 
 
-def is_logical(instance: Instance) -> bool:
-    """Return whether the running server is known to have ``wal_level = logical``."""
-    return (instance.startup_settings or {}).get("wal_level") == "logical"
-
-
-def list_marked(layout: InstanceLayout) -> list[str]:
-    """Return the names of the slots that an agent maintains. On a standby, these are the copies."""
-    with contextlib.suppress(OSError):
-        return sorted(path.parent.name for path in (layout.data_dir / "pg_replslot").glob(f"*/{_MARKER_FILE}"))
-    return []
-
-
 def count_ready(layout: InstanceLayout) -> int:
     """Count the slots that are marked as ready. The call blocks. Raises `OSError` and `StoredStateError`."""
-    paths = (layout.data_dir / "pg_replslot" / name / _MARKER_FILE for name in list_marked(layout))
+    paths = (layout.data_dir / "pg_replslot" / name / MARKER_FILE for name in list_marked(layout))
     return sum(SlotMarker.from_json(path.read_bytes()).is_ready for path in paths)
-
-
-def list_persistent(layout: InstanceLayout) -> list[str]:
-    """Return the names of the logical slots that survive a restart. The server may be stopped. The call blocks."""
-    names = []
-    for directory in sorted((layout.data_dir / "pg_replslot").iterdir()):
-        if directory.suffix:  # a slot that is being created or dropped
-            continue
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if len(state := (directory / "state").read_bytes()) < _STATE_FIELDS.size:
-                raise OSError(f"{directory}/state is truncated")
-            database, persistency = _STATE_FIELDS.unpack_from(state)
-            if database != 0 and persistency == 0:
-                names.append(directory.name)
-    return names
 
 
 def read_unrecorded(layout: InstanceLayout) -> dict[str, WalPosition | None]:
@@ -102,7 +72,7 @@ def read_unrecorded(layout: InstanceLayout) -> dict[str, WalPosition | None]:
     slot_ids: dict[str, WalPosition | None] = {}
     for name in list_persistent(layout):
         try:
-            marker = SlotMarker.from_json((layout.data_dir / "pg_replslot" / name / _MARKER_FILE).read_bytes())
+            marker = SlotMarker.from_json((layout.data_dir / "pg_replslot" / name / MARKER_FILE).read_bytes())
         except (FileNotFoundError, StoredStateError):
             if not TABLE_SYNC_NAME.fullmatch(name):
                 slot_ids[name] = None
@@ -143,12 +113,12 @@ class SlotStore:
         result = {slot.name: slot for slot in slots}
         for slot in slots:
             with contextlib.suppress(FileNotFoundError, StoredStateError):
-                marker = SlotMarker.from_json((self._directory / slot.name / _MARKER_FILE).read_bytes())
+                marker = SlotMarker.from_json((self._directory / slot.name / MARKER_FILE).read_bytes())
                 result[slot.name] = replace(slot, marker=marker)
         return result
 
     async def write_marker(self, name: str, marker: SlotMarker) -> None:
-        write = partial(write_durably, self._directory / name / _MARKER_FILE, marker.to_json(), self._instance.user)
+        write = partial(write_durably, self._directory / name / MARKER_FILE, marker.to_json(), self._instance.user)
         await self._instance.run_disk_io(f"slot marker {name}", write)
 
     async def drop(self, name: str) -> None:
@@ -204,6 +174,6 @@ class SlotStore:
             shutil.rmtree(staging, ignore_errors=True)
             make_directory(staging, layout.owner)
             write_durably(staging / "state", bytes.fromhex(files.state), layout.owner)
-            write_durably(staging / _MARKER_FILE, marker.to_json(), layout.owner)
+            write_durably(staging / MARKER_FILE, marker.to_json(), layout.owner)
             staging.rename(self._directory / name)
             sync_directory(self._directory)

@@ -20,20 +20,14 @@ from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.region import REGION_SLOT_NODE, RemoteRegion
 from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.features.cdc import rules
+from holdfast.features.cdc import routes, rules
 from holdfast.features.cdc.primary import PrimarySlots
-from holdfast.features.cdc.queries import (
-    SlotStore,
-    count_ready,
-    is_logical,
-    list_marked,
-    list_persistent,
-    read_unrecorded,
-)
+from holdfast.features.cdc.queries import SlotStore, count_ready, read_unrecorded
 from holdfast.features.cdc.standby import StandbySlots
-from holdfast.features.cdc.types import SLOTS_PATH, SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
+from holdfast.features.cdc.types import SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.ha.observation import Observation
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.logical_slots import is_logical, list_marked
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.file_status import path_exists
@@ -65,7 +59,6 @@ class SlotService:
     ) -> None:
         self._agent = agent
         self._instance = instance
-        self._listing_lock = asyncio.Lock()
         self._client = client
         self._observe = observe
         self._report = report
@@ -245,11 +238,6 @@ class SlotService:
                 return  # an established consumer must be able to reconnect, because its slot retains WAL
             raise HoldfastError(f'could not record slot "{name}" in the DCS: {error}') from error
 
-    async def list_names(self) -> list[str]:
-        """Name the slots of the running or stopped server. Raises `HoldfastError` and `OSError`."""
-        async with self._listing_lock:  # a concurrent call would be taken for a stalled one
-            return await self._instance.run_disk_io("slot names", partial(list_persistent, self._instance.layout))
-
     async def list_not_ready(self, node: str) -> list[str]:
         """Describe the slots that a switchover to ``node`` would lose."""
         if not is_logical(self._instance):
@@ -260,13 +248,11 @@ class SlotService:
             return [f"could not check the logical slots: {error}"]
 
 
-def build_routes(service: SlotService | None) -> list[ServiceRoute]:
-    """Return the routes, which only the primary's agent answers. ``service`` is None on a witness."""
+def build_routes(service: SlotService) -> list[ServiceRoute]:
+    """Return the routes, which only the primary's agent answers."""
 
     async def handle(request: web.Request) -> web.Response:
         try:
-            if service is None:
-                raise NotPrimaryError("a witness has no PostgreSQL server")
             primary = service.require_primary()
             if request.method == "POST":
                 response = await primary.answer(SyncRequest.from_json(await request.read()))
@@ -277,4 +263,4 @@ def build_routes(service: SlotService | None) -> list[ServiceRoute]:
         except OSError as error:
             return build_error_response(HoldfastError(f"could not read the logical slots: {error}"))
 
-    return [ServiceRoute("GET", SLOTS_PATH, handle), ServiceRoute("POST", SYNC_PATH, handle, needs_cluster_token=True)]
+    return [routes.LIST_SLOTS.bind(handle), routes.SYNC_SLOTS.bind(handle)]

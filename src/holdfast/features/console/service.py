@@ -1,6 +1,6 @@
 """The routes that the console polls.
 
-A collector (`holdfast.features.console.collector`) queries the cluster and renders the data outside the process of the HA
+A collector (`holdfast.api.collector`) queries the cluster and renders the data outside the process of the HA
 loop, so that no viewer can delay it. All viewers share the results, which are collected only while there are viewers.
 """
 
@@ -17,7 +17,7 @@ from typing import Final
 from aiohttp import web
 
 from holdfast.api.collector import Result, SectionSource
-from holdfast.api.service import ServiceRoute, build_error_response
+from holdfast.api.service import build_error_response
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import (
     CONSOLE_INTERVALS_S,
@@ -27,6 +27,7 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.features.console import routes
 from holdfast.features.console.site import list_member_origins
 
 MAX_PENDING: Final = 16
@@ -89,9 +90,9 @@ class ConsoleService:
         self._sections = {name: _Section(interval_s) for name, interval_s in CONSOLE_INTERVALS_S.items()}
         self._polled_s = float("-inf")
         self.routes = (
-            ServiceRoute("GET", "/console/state", self._handle_state),
-            ServiceRoute("GET", "/console/report", self._handle_report),
-            ServiceRoute("GET", "/console/activity", self._handle_activity),
+            routes.GET_STATE.bind(self._handle_state),
+            routes.GET_REPORT.bind(self._handle_report),
+            routes.GET_ACTIVITY.bind(self._handle_activity),
         )
 
     async def _handle_state(self, request: web.Request) -> web.Response:

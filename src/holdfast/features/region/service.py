@@ -9,10 +9,11 @@ import psycopg
 from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.config.settings import NodeSettings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.features.region.types import CHECK_PATH, NodeCheck
+from holdfast.features.region import routes
+from holdfast.features.region.types import NodeCheck
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.session import format_error
 from holdfast.postgres.tls import build_verification_options
@@ -21,11 +22,11 @@ _HBA_REFUSAL = "pg_hba.conf does not admit"
 """The proxy's own refusal, which ends once the regions are paired."""
 
 
-def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
+def build_route(settings: NodeSettings) -> ServiceRoute:
     async def handle(request: web.Request) -> web.Response:
         try:
-            if not isinstance(settings, NodeSettings) or not (salt := request.query.get("salt", "").encode()):
-                raise ConfigurationError("only a node's agent answers this request, and it needs the parameter salt")
+            if not (salt := request.query.get("salt", "").encode()):
+                raise ConfigurationError("the request needs the parameter salt")
             secrets = await asyncio.to_thread(_read_secrets, settings)
         except HoldfastError as error:
             return build_error_response(error)
@@ -35,7 +36,7 @@ def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
         digests = {name: hmac.new(salt, value.encode(), "sha256").hexdigest() for name, value in secrets.items()}
         return web.json_response(body=NodeCheck(digests, tuple(filter(None, problems))).to_json())
 
-    return ServiceRoute("POST", CHECK_PATH, handle, needs_cluster_token=True)
+    return routes.CHECK_NODE.bind(handle)
 
 
 def _read_secrets(settings: NodeSettings) -> dict[str, str]:

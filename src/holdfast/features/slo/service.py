@@ -13,19 +13,21 @@ from textwrap import shorten
 from typing import Any, TypeVar
 
 import structlog
+from aiohttp import web
 
 from holdfast.api.client import ClusterClient
-from holdfast.api.service import AgentContext
+from holdfast.api.service import AgentContext, ServiceRoute, build_error_response, identify_requester
 from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.config.settings import build_client_settings
 from holdfast.core.config.timeouts import GAME_DAY_POLL_INTERVAL_S, Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.inventory import format_names
 from holdfast.core.model.requester import Requester
 from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.features.slo import inspection, rules
+from holdfast.features.slo import inspection, routes, rules
+from holdfast.features.slo.agent import InjectFault
 from holdfast.features.slo.types import (
     MAX_REASON_LENGTH,
     SUSPENSION_REASON,
@@ -42,22 +44,18 @@ T = TypeVar("T")
 
 
 class GameDayService:
-    """The scheduler, and the handler of ``holdfast cluster game-day run``. It reads the DCS only when it has work to
-    do.
-    """
+    """The scheduler, and the handler of ``holdfast cluster game-day run``. It reads the DCS only if it has work."""
 
     def __init__(
         self,
         agent: AgentContext,
-        switch_over: Callable[[], Awaitable[tuple[bool, str]]],
-        crash: Callable[[], None],
+        inject: Callable[[InjectFault], Awaitable[object]],
         list_unlogged_tables: Callable[[], Awaitable[list[str]]],
         get_cluster_state: Callable[[], ClusterState | None],
     ) -> None:
-        """``switch_over`` returns whether a switchover has started, and a message. ``crash`` kills the server."""
+        """``inject`` raises `HoldfastError` if it has injected no fault."""
         self._agent = agent
-        self._switch_over = switch_over
-        self._crash = crash
+        self._inject = inject
         self._list_unlogged_tables = list_unlogged_tables
         self._get_cluster_state = get_cluster_state
         self._key = DcsKeys(agent.settings.cluster.name).game_days
@@ -144,25 +142,15 @@ class GameDayService:
 
     async def _start(self, history: GameDayHistory, day: GameDay, requester: Requester | None = None) -> GameDay:
         """Inject the fault unless it is refused. The record is written first, so that this happens at most once."""
-        agent = self._agent
-        checked = (day.epoch, self._agent.policy, self._get_cluster_state())
+        request = InjectFault(day.fault, day.epoch, self._agent.policy, self._get_cluster_state())
         day = await self._record(history, await self._check(day), requester)
         if day.result is not GameDayResult.RUNNING:
             return day
-        if not agent.serves_writes() or (agent.epoch, agent.policy, self._get_cluster_state()) != checked:
-            has_started = False
-            message = "the cluster state or the policy changed during the checks"
-        elif day.fault is GameDayFault.SWITCHOVER:
-            has_started, message = await self._switch_over()
-        else:
-            try:
-                self._crash()
-            except PostgresError as error:  # a real failure came first, and must not be recorded as a game day
-                has_started = False
-                message = str(error)
-            else:
-                return day
-        return day if has_started else await self._record(self._history, _refuse(day, message), requester)
+        try:
+            await self._inject(request)
+        except HoldfastError as error:
+            return await self._record(self._history, _refuse(day, str(error)), requester)
+        return day
 
     async def _record(self, history: GameDayHistory, day: GameDay, requester: Requester | None = None) -> GameDay:
         kinds = {GameDayResult.RUNNING: "started"}
@@ -197,18 +185,33 @@ class GameDayService:
         self._read_in_epoch = epoch
 
     async def _inspect(self, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
-        """Run ``operation`` like a command. It has a thread, because parsing the event log would delay the HA loop."""
-
-        async def run() -> T:
-            cluster = ClusterClient(build_client_settings(self._agent.settings))
-            try:
-                await cluster.discover()
-                return await operation(cluster)
-            finally:
-                await cluster.close()
-
-        return await asyncio.to_thread(lambda: asyncio.run(run()))
+        """Run ``operation`` like a command."""
+        cluster = ClusterClient(build_client_settings(self._agent.settings))
+        try:
+            await cluster.discover()
+            return await operation(cluster)
+        finally:
+            await cluster.close()
 
 
 def _refuse(day: GameDay, reason: str) -> GameDay:
     return replace(day, result=GameDayResult.REFUSED, reason=shorten(reason, MAX_REASON_LENGTH))
+
+
+def build_route(service: GameDayService) -> ServiceRoute:
+    """Return the route, which answers 409 to a refused request and 400 to a malformed one."""
+
+    async def handle(request: web.Request) -> web.Response:
+        try:
+            body = await request.json()
+        except ValueError:
+            body = None
+        try:
+            ok, message = await service.handle_request(
+                body if isinstance(body, dict) else {}, identify_requester(request)
+            )
+        except ConfigurationError as error:
+            return build_error_response(error)
+        return web.json_response({"ok": ok, "message": message}, status=200 if ok else 409)
+
+    return routes.START_GAME_DAY.bind(handle)

@@ -12,11 +12,11 @@ from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HoldfastError
-from holdfast.features.cdc.queries import is_logical
 from holdfast.features.upgrade import fence
 from holdfast.features.upgrade.objects import NAME
 from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.logical_slots import is_logical
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.waiting import Wait

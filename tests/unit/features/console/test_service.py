@@ -38,7 +38,7 @@ async def test_data_of_an_earlier_viewing_period_is_not_served(monkeypatch: pyte
     monkeypatch.setattr(Collector, "request", request)
     monkeypatch.setattr(service, "CONSOLE_WAIT_S", 0.001)
     monkeypatch.setattr(service, "time", clock := Mock())
-    console = service.ConsoleService(Mock(), lambda: ClusterTopology("main", (), (), {}), Collector(Mock()))
+    console = service.ConsoleService(Mock(), lambda: ClusterTopology("main", (), (), {}), Collector(Mock(), "unused"))
 
     async def poll(now_s: float) -> set[str | None]:
         clock.monotonic.return_value = now_s

@@ -84,7 +84,7 @@ async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: 
     agent = Mock()
     is_responsible = Mock(return_value=True)
     is_paused = Mock(return_value=True)
-    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, is_paused, Collector(Mock()))
+    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, is_paused, Collector(Mock(), "unused"))
     assert await list_codes(refresh=False) == []
     assert await list_codes(refresh=True) == ["scheduled_checks"]
     is_paused.return_value = False
@@ -120,7 +120,7 @@ async def test_brief_failed_run_is_repeated_without_the_first_delay(monkeypatch:
 
     monkeypatch.setattr(Collector, "request", request)
     monkeypatch.setattr(service, "FINDINGS_INTERVAL_S", 0)
-    scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, lambda: False, Collector(Mock()))
+    scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, lambda: False, Collector(Mock(), "unused"))
     assert (await scheduler.read_results(refresh=True)).age_s is None
     task = asyncio.create_task(scheduler.run())
     try:
@@ -144,7 +144,7 @@ async def test_deferral_ends_when_the_checks_begin(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(service, "FINDINGS_INTERVAL_S", 0)
     monkeypatch.setattr(service, "SCHEDULED_CHECKS_DELAY_S", 0)
     is_paused = Mock(return_value=True)
-    scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, is_paused, Collector(Mock()))
+    scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, is_paused, Collector(Mock(), "unused"))
     task = asyncio.create_task(scheduler.run())
     try:
         assert [await requests.get() for _ in range(2)] == ["findings", "findings"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import calendar
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -21,6 +22,7 @@ from holdfast.core.model.requester import Requester
 from holdfast.dcs.clock import HybridClock
 from holdfast.features.incident.analysis import build_incidents
 from holdfast.features.slo import inspection
+from holdfast.features.slo.agent import inject_fault
 from holdfast.features.slo.rules import evaluate_game_day
 from holdfast.features.slo.service import GameDayService
 from holdfast.features.slo.types import MAX_GAME_DAYS, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
@@ -54,7 +56,7 @@ class World:
         monkeypatch.setattr(inspection, "find_result", lambda _, d, __: self.result and replace(d, result=self.result))
 
     def create_service(self) -> GameDayService:
-        async def switch_over() -> tuple[bool, str]:
+        async def switch_over(target: None, drain: object) -> tuple[bool, str]:
             self.faults += ["switchover"] if self.can_switch_over else []
             return self.can_switch_over, "n2 is behind"
 
@@ -63,7 +65,9 @@ class World:
                 raise PostgresError("the server is not running")
             self.faults.append("crash")
 
-        return GameDayService(self.agent, switch_over, crash, self.list_unlogged_tables, lambda: self.agent.state)
+        self.agent.control.switchover = switch_over
+        inject = partial(inject_fault, self.agent, Mock(**{"crashes.inject_crash": crash}))
+        return GameDayService(self.agent, inject, self.list_unlogged_tables, lambda: self.agent.control.cluster_state)
 
     async def read_results(self) -> list[str]:
         entry = await self.agent.dcs.get(DcsKeys("shop").game_days)
@@ -146,7 +150,7 @@ async def test_requests_are_audited_and_inject_only_one_permitted_fault(world: W
     ("change", "reason"),
     [
         (lambda w: setattr(w.agent, "epoch", 2), "changed during the checks"),
-        (lambda w: setattr(w.agent, "state", "another quorum"), "changed during the checks"),
+        (lambda w: setattr(w.agent.control, "cluster_state", "another quorum"), "changed during the checks"),
         (lambda w: setattr(w.agent, "policy", DEFAULT_POLICY), "changed during the checks"),
         (lambda w: setattr(w.agent, "serves_writes", lambda: False), "changed during the checks"),
         (lambda w: setattr(w, "is_running", False), "not running"),

@@ -17,7 +17,7 @@ import psycopg
 from aiohttp import web
 
 from holdfast.api.agent_client import CHUNK_BYTES, AgentClient, AgentUnavailableError
-from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.api.service import AgentContext, NotPrimaryError, Route, ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import REPLAY_STALL_TIMEOUT_S
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
@@ -25,6 +25,7 @@ from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.session_options import ALLOW_DDL
+from holdfast.features.backup import routes
 from holdfast.features.backup.archived_wal import read_archive
 from holdfast.features.backup.archiver_client import ArchiverClient
 from holdfast.features.backup.jobs import JobRunner
@@ -208,15 +209,13 @@ async def _read_header(body: aiohttp.StreamReader, record_type: type[RecordT]) -
         raise ConfigurationError("invalid request: use the same version of Holdfast on every node") from error
 
 
-def build_routes(service: RescueService | None) -> list[ServiceRoute]:
-    """Return the routes that a rescue job calls on the primary. ``service`` is None on a witness."""
+def build_routes(service: RescueService) -> list[ServiceRoute]:
+    """Return the routes that a rescue job calls on the primary."""
 
     def build(
-        path: str, method: Callable[[RescueService, aiohttp.StreamReader], Awaitable[JsonRecord]]
+        route: Route, method: Callable[[RescueService, aiohttp.StreamReader], Awaitable[JsonRecord]]
     ) -> ServiceRoute:
         async def handle(request: web.Request) -> web.Response:
-            if service is None:
-                raise web.HTTPNotFound
             try:
                 return web.json_response(body=(await method(service, request.content)).to_json())
             except HoldfastError as error:
@@ -224,6 +223,6 @@ def build_routes(service: RescueService | None) -> list[ServiceRoute]:
             except (ConnectionError, aiohttp.ClientPayloadError) as error:  # the job was cancelled
                 raise web.HTTPBadRequest from error
 
-        return ServiceRoute("POST", path, handle, needs_cluster_token=True)
+        return route.bind(handle)
 
-    return [build(PREPARE_PATH, RescueService.prepare), build(LOAD_PATH, RescueService.load)]
+    return [build(routes.PREPARE_RESCUE, RescueService.prepare), build(routes.LOAD_RESCUED_TABLE, RescueService.load)]

@@ -11,6 +11,7 @@ from typing import Protocol
 import structlog
 from pydantic import JsonValue
 
+from holdfast.agent.feature_hooks import CaptureHooks
 from holdfast.api.service import AgentContext
 from holdfast.core.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger, VolumeSnapshotResult
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
@@ -38,7 +39,7 @@ class EvidenceCollector(Protocol):
     async def take_capture(self, request: CaptureRequest, progress: ProgressCallback) -> CaptureManifest | None: ...
 
 
-class CaptureManager:
+class CaptureManager(CaptureHooks):
     """Agent service that takes diagnostic snapshots, captures the stopped node once, and uploads captures."""
 
     def __init__(self, agent: AgentContext, collector: EvidenceCollector) -> None:

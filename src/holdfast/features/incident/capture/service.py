@@ -6,7 +6,8 @@ from pathlib import Path
 
 from aiohttp import web
 
-from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.api.service import ServiceRoute, build_file_handler
+from holdfast.features.incident import routes
 from holdfast.features.incident.capture.repository import FILES_DIR, MANIFEST_FILE, PROGRESS_FILE, read_captures
 
 _DOWNLOADABLE = rf"epoch-[^/]+/({re.escape(MANIFEST_FILE)}|{re.escape(PROGRESS_FILE)}|{FILES_DIR}/.+)"
@@ -19,4 +20,5 @@ def build_routes(captures_dir: Path | None, node: str) -> list[ServiceRoute]:
         captures = [] if captures_dir is None else await asyncio.to_thread(read_captures, captures_dir, node)
         return web.json_response(body=b"[" + b",".join(capture.to_json() for capture in captures) + b"]")
 
-    return [ServiceRoute("GET", "/captures", handle), build_file_route("/captures/file", captures_dir, _DOWNLOADABLE)]
+    send_file = build_file_handler(captures_dir, _DOWNLOADABLE)
+    return [routes.LIST_CAPTURES.bind(handle), routes.GET_CAPTURE_FILE.bind(send_file)]

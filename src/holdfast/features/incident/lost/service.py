@@ -11,10 +11,11 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.agent_client import CHUNK_BYTES
-from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.api.service import ServiceRoute, build_file_handler
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import WalPosition
+from holdfast.features.incident import routes
 from holdfast.features.incident.lost.divergent_wal import (
     EVIDENCE_DIR,
     build_lost_transaction_report,
@@ -65,7 +66,7 @@ def build_routes(state_dir: Path | None) -> list[ServiceRoute]:
         return response
 
     root = None if state_dir is None else state_dir / EVIDENCE_DIR
-    return [ServiceRoute("GET", "/lost", handle), build_file_route("/lost/file", root, _DOWNLOADABLE)]
+    return [routes.LIST_LOST_REPORTS.bind(handle), routes.GET_LOST_FILE.bind(build_file_handler(root, _DOWNLOADABLE))]
 
 
 def _join_reports(paths: list[Path]) -> Iterator[bytes]:

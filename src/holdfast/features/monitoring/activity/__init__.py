@@ -1,1 +1,1 @@
-"""Recording of the activity history (`holdfast.features.monitoring.activity`), and the stopping of a session by an operator."""
+"""The history of the sessions' activity and its reports, and the stopping of a session by an operator."""

@@ -28,6 +28,7 @@ from holdfast.core.config.timeouts import (
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.core.model.formatting import fold_statement
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.activity import types
 from holdfast.features.monitoring.activity.history import SAMPLE_WEIGHT_MAX_S, sum_intervals, truncate_interval
 from holdfast.features.monitoring.activity.proxy_counters import CounterReadings, measure_traffic, read_counters
@@ -274,15 +275,13 @@ def _parse_seconds(request: web.Request, name: str) -> int:
     return int(value)
 
 
-def build_routes(service: ActivityService | None) -> list[ServiceRoute]:
-    """Return the routes for a node, or for a witness if ``service`` is None."""
+def build_routes(service: ActivityService) -> list[ServiceRoute]:
+    """Return the routes of a node."""
 
     async def handle(
         method: Callable[[ActivityService, web.Request], Awaitable[web.Response]], request: web.Request
     ) -> web.Response:
         try:
-            if service is None:
-                raise HoldfastError("a witness has no sessions: ask the agent of a node")
             return await method(service, request)
         except StopRefusedError as error:
             return web.json_response({"ok": False, "message": str(error)}, status=409)
@@ -290,8 +289,8 @@ def build_routes(service: ActivityService | None) -> list[ServiceRoute]:
             return build_error_response(error)
 
     return [
-        ServiceRoute("GET", types.HISTORY_PATH, partial(handle, ActivityService.handle_history)),
-        ServiceRoute("GET", types.RECENT_PATH, partial(handle, ActivityService.handle_recent)),
-        ServiceRoute("GET", types.SESSIONS_PATH, partial(handle, ActivityService.handle_sessions)),
-        ServiceRoute("POST", types.STOP_PATH, partial(handle, ActivityService.handle_stop), needs_cluster_token=True),
+        routes.GET_HISTORY.bind(partial(handle, ActivityService.handle_history)),
+        routes.GET_RECENT_ACTIVITY.bind(partial(handle, ActivityService.handle_recent)),
+        routes.LIST_SESSIONS.bind(partial(handle, ActivityService.handle_sessions)),
+        routes.STOP_SESSION.bind(partial(handle, ActivityService.handle_stop)),
     ]

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from holdfast.api.collector import Collector, SectionSource
 from holdfast.api.monitoring.exposition import render_metrics
-from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.api.service import AgentContext, ServiceRoute
 from holdfast.core.config.timeouts import (
     FINDINGS_INTERVAL_S,
     SCHEDULED_CHECKS_DELAY_S,
@@ -30,10 +30,10 @@ from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.features.incident.capture.symptoms import encode_symptoms
+from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.features.monitoring.checks.rules import describe_missing_results, is_incident
 from holdfast.features.monitoring.checks.types import (
-    SCHEDULED_CHECKS_PATH,
     STILL_RUNNING,
     HealthReport,
     ScheduledResults,
@@ -123,7 +123,9 @@ class CheckScheduler:
 
     async def _run_checks(self) -> None:
         started_s = time.monotonic()
-        collector = Collector(self._agent.settings, SCHEDULED_CHECKS_TIMEOUT_S)
+        collector = Collector(
+            self._agent.settings, "holdfast.features.monitoring.checks.collector", SCHEDULED_CHECKS_TIMEOUT_S
+        )
         try:
             with low_priority():
                 is_ok, value = await asyncio.shield(collector.request("scheduled", self._get_topology()))
@@ -151,13 +153,11 @@ class CheckScheduler:
         return replace(self._results, findings=(*self._results.findings, *missing), age_s=age_s)
 
 
-def build_route(scheduler: CheckScheduler | None) -> ServiceRoute:
-    """Return ``GET /checks``. ``scheduler`` is None on a witness."""
+def build_route(scheduler: CheckScheduler) -> ServiceRoute:
+    """Return ``GET /checks``."""
 
     async def handle(request: web.Request) -> web.Response:
-        if scheduler is None:
-            return build_error_response(NotPrimaryError("a witness runs no scheduled checks"))
         results = await scheduler.read_results(refresh=request.query.get("refresh") == "true")
         return web.json_response(body=results.to_json())
 
-    return ServiceRoute("GET", SCHEDULED_CHECKS_PATH, handle)
+    return routes.GET_CHECKS.bind(handle)

@@ -11,13 +11,13 @@ from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.core.model.errors import HoldfastError
+from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.doctor.host import collect_host_facts
-from holdfast.features.monitoring.doctor.types import HOST_FACTS_PATH
 from holdfast.system.disk import DiskExecutor
 
 
 def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
-    """Return the route. It collects the facts on a thread, so that stalled storage cannot block the HA loop."""
+    """Return the route. It collects the facts on a thread, so that stalled storage cannot block other services."""
     disk = DiskExecutor()
     lock = asyncio.Lock()
 
@@ -29,4 +29,4 @@ def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
             return build_error_response(error)
         return web.json_response(body=facts.to_json())
 
-    return ServiceRoute("GET", HOST_FACTS_PATH, handle)
+    return routes.GET_HOST_FACTS.bind(handle)

@@ -16,8 +16,9 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.monitoring.exposition import render_metrics
-from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.api.service import AgentContext, ServiceRoute
 from holdfast.core.config.timeouts import EVIDENCE_SHARING_S, Timeouts
+from holdfast.core.model.client_sessions import ActiveSession
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
@@ -26,15 +27,15 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_rules import MemoryState
 from holdfast.core.sql.fingerprint import has_data_statement
 from holdfast.core.sql.space_usage import frees_space
+from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.response import disk_rules, queries
 from holdfast.features.monitoring.response.lag_rules import TOO_SLOW, LagController, StandbyPosition
 from holdfast.features.monitoring.response.metrics import RESPONSE_METRICS
-from holdfast.features.monitoring.response.types import EVIDENCE_PATH, NodeEvidence, SpaceUsage
+from holdfast.features.monitoring.response.types import NodeEvidence, SpaceUsage
 from holdfast.features.monitoring.response.usage import UsageHistory
 from holdfast.features.monitoring.response.volumes import VolumeMaintenance
 from holdfast.features.monitoring.workload.resource_usage import measure_temp_files
 from holdfast.features.monitoring.workload.session_labels import describe_session
-from holdfast.features.monitoring.workload.types import ActiveSession
 from holdfast.ha.health_checks import find_finding
 from holdfast.ha.observation import Observation
 from holdfast.postgres.client_sessions import list_client_sessions, stop_statement
@@ -307,12 +308,10 @@ class FirstResponder:
         return replace(self._summarize(), server=server)
 
 
-def build_route(responder: FirstResponder | None) -> ServiceRoute:
-    """Return ``GET /evidence``. ``responder`` is None on a witness."""
+def build_route(responder: FirstResponder) -> ServiceRoute:
+    """Return ``GET /evidence``."""
 
     async def handle(request: web.Request) -> web.Response:
-        if responder is None:
-            return build_error_response(NotPrimaryError("a witness has no PostgreSQL server"))
         return web.json_response(body=(await responder.collect_evidence()).to_json())
 
-    return ServiceRoute("GET", EVIDENCE_PATH, handle)
+    return routes.GET_EVIDENCE.bind(handle)

@@ -16,11 +16,11 @@ from holdfast.core.config.timeouts import STATEMENT_CACHE_S, STATEMENT_SNAPSHOT_
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.redaction import redact_text
 from holdfast.core.sql.lexer import remove_literals
+from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX, find_extension, read_counters, read_texts
 from holdfast.features.monitoring.statements.rules import Counters, StatementHistory, is_own_statement, rank
 from holdfast.features.monitoring.statements.types import (
     LIMIT_MAX,
-    STATEMENTS_PATH,
     ClusterStatements,
     SlowerStatement,
     StatementOrder,
@@ -119,8 +119,8 @@ class StatementMonitor:
         return bool(texts)
 
 
-def build_route(monitor: StatementMonitor | None) -> ServiceRoute:
-    """Return the route for a node, or for a witness if ``monitor`` is None."""
+def build_route(monitor: StatementMonitor) -> ServiceRoute:
+    """Return the route of a node."""
 
     async def handle(request: web.Request) -> web.Response:
         order = request.query.get("order", StatementOrder.TOTAL_TIME)
@@ -130,11 +130,9 @@ def build_route(monitor: StatementMonitor | None) -> ServiceRoute:
                 raise ConfigurationError(
                     f"order must be one of {', '.join(StatementOrder)}, and limit 1 to {LIMIT_MAX}"
                 )
-            if monitor is None:
-                raise HoldfastError("a witness has no server: ask the agent of a node")
             report = await monitor.report(StatementOrder(order), int(limit), set(request.query.get("ids", "").split()))
         except HoldfastError as error:
             return build_error_response(error)
         return web.json_response(body=report.to_json())
 
-    return ServiceRoute("GET", STATEMENTS_PATH, handle)
+    return routes.LIST_STATEMENTS.bind(handle)

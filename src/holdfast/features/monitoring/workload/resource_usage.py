@@ -13,7 +13,7 @@ from typing import Final
 
 import psutil
 
-from holdfast.features.monitoring.workload.types import ActiveSession, StatementId
+from holdfast.core.model.client_sessions import ActiveSession, StatementId
 from holdfast.postgres.instance import Instance
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.file_status import is_directory

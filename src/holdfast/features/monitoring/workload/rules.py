@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.core.config.traffic_classes import TrafficClass, classify_session
+from holdfast.core.model.client_sessions import ActiveSession, StatementId
 from holdfast.core.model.lock_graph import find_root_blockers
-from holdfast.features.monitoring.workload.types import ActiveSession, StatementId
 
 REPORTED_WAITERS_MAX: Final = 3
 

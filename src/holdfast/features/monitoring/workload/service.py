@@ -10,11 +10,11 @@ import structlog
 from holdfast.api.service import AgentContext
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.timeouts import POLICY_POLL_INTERVAL_MS
+from holdfast.core.model.client_sessions import StatementId
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.monitoring.workload.resource_usage import ResourceUsageTracker
 from holdfast.features.monitoring.workload.rules import LimitViolation, find_violations
 from holdfast.features.monitoring.workload.session_labels import describe_session, normalize_statement
-from holdfast.features.monitoring.workload.types import StatementId
 from holdfast.postgres.client_sessions import list_client_sessions, stop_statement
 from holdfast.postgres.instance import Instance
 from holdfast.system import pacing

@@ -26,7 +26,7 @@ from holdfast.agent.operator_requests import (
 )
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.procedure.drain import Drain, DrainedServer
-from holdfast.api.service import ServiceRoute, build_error_response, build_file_route, identify_requester
+from holdfast.api.service import ServiceRoute, build_error_response, build_file_handler, identify_requester
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.config.timeouts import InPlaceUpgradeTimeouts
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion
@@ -40,12 +40,12 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.features.upgrade import routes
 from holdfast.features.upgrade.in_place import rules
 from holdfast.features.upgrade.in_place.requests import send_upgrade_request
 from holdfast.features.upgrade.in_place.rules import DirectoryAction
 from holdfast.features.upgrade.in_place.types import (
     PACKAGE_PATH,
-    UPGRADE_PATH,
     NodeUpgradeStatus,
     UpgradeOperation,
     UpgradeRequest,
@@ -79,8 +79,8 @@ log = structlog.get_logger(__name__)
 _STANDBY_OPERATIONS = (UpgradeOperation.DRAIN, UpgradeOperation.STOP, UpgradeOperation.BUILD)
 
 
-async def recover_directory(settings: NodeSettings) -> bool:
-    """Complete or undo the file operations of a killed agent; return whether the cluster state must still decide.
+async def recover_directory(settings: NodeSettings) -> None:
+    """Complete or undo the file operations of a killed agent, unless the cluster state must still decide.
 
     Call this before the data directory is inspected. Raises `HoldfastError`.
     """
@@ -99,14 +99,13 @@ async def recover_directory(settings: NodeSettings) -> bool:
             await directories.suspend()
     except OSError as error:
         raise HostEnvironmentError(f"could not check for an interrupted major upgrade: {error}") from error
-    return action is DirectoryAction.WAIT
 
 
 class UpgradeService:
     """The owner of the server and its data directory while `is_upgrading`."""
 
-    def __init__(self, agent: Agent, server: Server, token: Tokens, *, is_pending: bool) -> None:
-        """``is_pending`` is the result of `recover_directory`."""
+    def __init__(self, agent: Agent, server: Server, token: Tokens) -> None:
+        """Continue the upgrade that `recover_directory` has left, if any. Raises `HoldfastError` and `OSError`."""
         self._agent = agent
         self._server = server
         self._instance = server.instance
@@ -114,7 +113,8 @@ class UpgradeService:
         self._keys = DcsKeys(agent.settings.cluster.name)
         self._timeouts = agent.settings.timeouts
         self.directories = UpgradeDirectories(server.instance.layout)
-        self.is_upgrading = is_pending
+        action = rules.decide_directory_action(self.directories.read_stage(), None, None)
+        self.is_upgrading = action is DirectoryAction.WAIT
         self._changed = asyncio.Event()
         self._lock = asyncio.Lock()
         """Held by an operation, and while the directory is settled."""
@@ -477,13 +477,11 @@ async def _run_all(*work: Coroutine[object, object, object]) -> None:
         raise errors.exceptions[0] from None
 
 
-def build_routes(service: UpgradeService | None) -> list[ServiceRoute]:
-    """Return the routes; ``service`` is None on a witness. The package has the password hashes of all roles."""
+def build_routes(service: UpgradeService) -> list[ServiceRoute]:
+    """Return the routes. The package has the password hashes of all roles."""
 
     async def handle(request: web.Request) -> web.Response:
         try:
-            if service is None:
-                raise ConfigurationError("a witness has no PostgreSQL server: ask the agent of a node")
             if request.method == "GET":
                 return web.json_response(body=service.get_status().to_json())
             IS_REQUESTER_CONNECTED.set(lambda: request.transport is not None)
@@ -495,9 +493,9 @@ def build_routes(service: UpgradeService | None) -> list[ServiceRoute]:
             return build_error_response(error)
         return web.json_response(body=status.to_json())
 
-    package = None if service is None else service.directories.package_file
+    package = service.directories.package_file
     return [
-        ServiceRoute("GET", UPGRADE_PATH, handle),
-        ServiceRoute("POST", UPGRADE_PATH, handle, needs_cluster_token=True),
-        build_file_route(PACKAGE_PATH, package and package.parent, re.escape(package.name) if package else ""),
+        routes.GET_UPGRADE.bind(handle),
+        routes.RUN_UPGRADE_OPERATION.bind(handle),
+        routes.GET_PACKAGE.bind(build_file_handler(package.parent, re.escape(package.name))),
     ]

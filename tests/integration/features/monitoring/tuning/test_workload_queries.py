@@ -9,9 +9,9 @@ import psycopg
 import pytest
 
 from holdfast.core.config.traffic_classes import TrafficClass
+from holdfast.core.model.client_sessions import ActiveSession
 from holdfast.features.monitoring.workload.resource_usage import ResourceUsageTracker
 from holdfast.features.monitoring.workload.rules import find_violations
-from holdfast.features.monitoring.workload.types import ActiveSession
 from holdfast.postgres.client_sessions import list_client_sessions, stop_statement
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskTimeoutError

@@ -10,11 +10,11 @@ import pytest
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.client_sessions import ActiveSession
 from holdfast.core.model.server_rules import MemoryState
 from holdfast.core.sql.space_usage import adds_data
 from holdfast.features.monitoring.response import queries, service
 from holdfast.features.monitoring.response.types import VolumeState
-from holdfast.features.monitoring.workload.types import ActiveSession
 from holdfast.proxy.endpoint import login_throttle
 
 GIB = 1024**3

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.client_sessions import ActiveSession, StatementId
 from holdfast.features.monitoring.workload.rules import LimitViolation, find_violations
-from holdfast.features.monitoring.workload.types import ActiveSession, StatementId
 
 GRACE_MS = 3000
 POLICY = DEFAULT_POLICY.with_changes(

@@ -1,0 +1,31 @@
+"""The way in which the core finds the features, none of which it imports (docs/internals/features.md).
+
+A feature is a package in ``holdfast/features`` whose name is listed in ``FEATURES`` there. Its parts are modules with
+the names in `Part`. A process imports only the parts that it needs, and a feature has only those that it needs.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Final, Literal
+
+PACKAGE: Final = "holdfast.features"
+
+Part = Literal["settings", "finding_codes", "routes", "agent", "background", "witness", "worker", "status"]
+"""The modules through which a feature extends the core."""
+
+
+@cache
+def import_features() -> tuple[ModuleType, ...]:
+    """Return the package of each feature, which holds only the table of its commands."""
+    return tuple(import_module(f"{PACKAGE}.{name}") for name in import_module(PACKAGE).FEATURES)
+
+
+@cache
+def import_parts(part: Part) -> tuple[ModuleType, ...]:
+    """Return the module ``part`` of each feature that has one. The first call reads the disk."""
+    names = (f"{feature.__name__}.{part}" for feature in import_features())
+    return tuple(import_module(name) for name in names if find_spec(name) is not None)

@@ -1,0 +1,48 @@
+"""Archiving, which retains WAL through a failover, and the repository's part in building a standby."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from holdfast.agent.assembly import NodeAssembly
+from holdfast.features.backup.archiver import Archiver
+from holdfast.features.backup.archiver_client import EnableArchiving, SetDumping, SharedState, WaitForArchive
+from holdfast.features.backup.fallback import ArchiveFallback
+from holdfast.features.backup.seeding import Seeder
+from holdfast.features.backup.segments import build_segment_route
+
+
+def install(node: NodeAssembly) -> None:
+    agent = node.agent
+    instance = node.instance
+    cache = agent.dcs_cache
+    create_archiver = partial(Archiver, agent, instance, node.token, cache.nodes)
+    first = create_archiver(partial(agent.findings.replace, "archive"))
+    second = create_archiver(partial(agent.findings.replace, "second archive"), first)
+    archivers = {1: first, 2: second}
+    fallback = ArchiveFallback(agent, instance)
+
+    def build_shared_state() -> SharedState:
+        return SharedState((first.build_view(), second.build_view()), cache.retention, cache.backed_up_changes)
+
+    async def enable(request: EnableArchiving) -> None:
+        await archivers[request.repository].enable()
+
+    async def wait_until_archived(request: WaitForArchive) -> object:
+        return await archivers[request.repository].wait_until_archived(request.lsn)
+
+    async def set_dumping(request: SetDumping) -> None:
+        if not (request.is_dumping or instance.configuration.is_dumping):
+            return
+        instance.configuration.is_dumping = request.is_dumping
+        if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
+            await instance.apply_config()
+
+    node.server.seed = Seeder(agent, instance, first).seed
+    node.services += [first.run, second.run, fallback.run]
+    node.routes.append(build_segment_route(first.find_local_wal))
+    node.hooks.report_extenders += [first.extend_report, second.extend_report, fallback.extend_report]
+    node.shared[SharedState] = build_shared_state
+    node.calls[EnableArchiving] = enable
+    node.calls[WaitForArchive] = wait_until_archived
+    node.calls[SetDumping] = set_dumping

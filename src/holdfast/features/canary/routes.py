@@ -1,0 +1,16 @@
+"""The feature's routes in the agent's HTTP API."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.api.openapi import Operation
+from holdfast.api.service import Route
+from holdfast.features.canary.types import TRIAL_PATH, TrialRequest, TrialStatus
+
+CHANGE_TRIAL: Final = Route(
+    "POST",
+    TRIAL_PATH,
+    Operation("Begin, renew, keep or roll back a change on this standby.", request=TrialRequest, response=TrialStatus),
+    needs_cluster_token=True,
+)

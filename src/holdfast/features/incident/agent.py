@@ -1,0 +1,28 @@
+"""The capture of a failed node and the analysis of its divergent WAL, both before it rejoins."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from holdfast.agent.assembly import NodeAssembly
+from holdfast.features.incident.capture import service as capture
+from holdfast.features.incident.capture.manager import CaptureCollector
+from holdfast.features.incident.capture.scheduler import CaptureManager
+from holdfast.features.incident.lost import service as lost
+from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.system.storage.encryption import Encryptor
+
+
+def install(node: NodeAssembly) -> None:
+    """Raise `ConfigurationError` if ``[capture]`` is invalid."""
+    instance = node.instance
+    settings = node.agent.settings.capture
+    collector = CaptureCollector(instance, settings)
+    node.hooks.capture = CaptureManager(node.agent, collector)
+    node.hooks.capture.directory = collector.directory.absolute()
+    node.routes += capture.build_routes(collector.directory, instance.node)
+
+    encryptor = Encryptor(settings.recipients) if settings.recipients else None
+    node.server.before_rewind = partial(lost.report_lost_transactions, encryptor=encryptor)
+    node.hooks.read_lost_reports = partial(read_lost_transaction_reports, instance.state_dir)
+    node.routes += lost.build_routes(instance.state_dir)

@@ -1,0 +1,10 @@
+"""The facts about a witness's host."""
+
+from __future__ import annotations
+
+from holdfast.agent.assembly import WitnessAssembly
+from holdfast.features.monitoring.doctor.service import build_route
+
+
+def install(witness: WitnessAssembly) -> None:
+    witness.routes.append(build_route(witness.settings))

@@ -1,0 +1,10 @@
+"""The check of a node before two regions are paired."""
+
+from __future__ import annotations
+
+from holdfast.agent.assembly import BackgroundAssembly
+from holdfast.features.region.service import build_route
+
+
+def install(process: BackgroundAssembly) -> None:
+    process.routes.append(build_route(process.context.settings))

@@ -1,0 +1,42 @@
+"""The injection of a game day's fault, which only the agent's own process can do. The rest is in `background`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from holdfast.agent.assembly import NodeAssembly
+from holdfast.agent.ha_loop import Agent
+from holdfast.core.config.game_days import GameDayFault
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.drain import DrainOptions
+from holdfast.core.model.errors import HoldfastError
+from holdfast.postgres.server import Server
+
+
+@dataclass(frozen=True, slots=True)
+class InjectFault:
+    """A request for ``fault``, which holds only while the other fields are what the checks have seen."""
+
+    fault: GameDayFault
+    epoch: int
+    policy: Policy
+    cluster_state: ClusterState | None
+
+
+def install(node: NodeAssembly) -> None:
+    node.calls[InjectFault] = partial(inject_fault, node.agent, node.server)
+
+
+async def inject_fault(agent: Agent, server: Server, request: InjectFault) -> None:
+    """Kill the server or start a switchover. Raises `HoldfastError` if no fault was injected."""
+    current = InjectFault(request.fault, agent.epoch, agent.policy, agent.control.cluster_state)
+    if not agent.serves_writes() or request != current:
+        raise HoldfastError("the cluster state or the policy changed during the checks")
+    if request.fault is GameDayFault.CRASH:
+        server.crashes.inject_crash()  # fails if a real failure came first, which must not count as a game day
+        return
+    has_started, message = await agent.control.switchover(None, drain=DrainOptions(wait_timeout_s=0))
+    if not has_started:
+        raise HoldfastError(message)

@@ -1,0 +1,18 @@
+"""The schedule, the checks and the results of game days."""
+
+from __future__ import annotations
+
+from holdfast.agent.assembly import BackgroundAssembly
+from holdfast.features.slo.service import GameDayService, build_route
+from holdfast.postgres.inventory import list_unlogged_relations
+
+
+def install(process: BackgroundAssembly) -> None:
+    context = process.context
+
+    async def list_unlogged_tables() -> list[str]:
+        return await list_unlogged_relations(context.instance.build_superuser_conninfo())
+
+    game_days = GameDayService(context, context.call, list_unlogged_tables, lambda: context.state.cluster_state)
+    process.services.append(game_days.run)
+    process.routes.append(build_route(game_days))
