@@ -13,103 +13,75 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from holdfast.cli.extension import INSTALL_HINT, CommandTable, load_added_commands
+from holdfast.cli.extension import INSTALL_HINT, load_added_commands
+from holdfast.core.features import CommandTable, import_features
 
-_SUMMARIES = {
-    "Set up": {
-        "init": "Write the configuration for a cluster on real hosts.",
-        "adopt": "Take over a running cluster, or import another server.",
-        "run": "Run an agent, a witness, a proxy or a supporting program.",
+_CORE_COMMANDS = CommandTable(
+    summaries={
+        "Set up": {
+            "run": "Run an agent, a witness, a proxy or a supporting program.",
+        },
+        "Observe": {
+            "status": "Show the nodes, the logical slots or the error budget.",
+            "check": "Find problems in the service, the setup, tuning or failover.",
+            "traffic": "Show load, locks and top queries; cancel, ramp or quarantine.",
+            "incident": "Examine failovers, the audit log and lost transactions.",
+            "manual": "Print a runbook or another page of the manual.",
+        },
+        "Operate": {
+            "switchover": "Move the primary role to a standby, as planned work.",
+            "failover": "Promote a standby after a failure, or approve a promotion.",
+            "pause": "Suspend automatic failover for maintenance.",
+            "resume": "Resume automatic failover after a pause.",
+            "restart": "Restart the servers or the agents one at a time.",
+            "node": "Add, remove, restart or reinitialize one node.",
+            "config": "Change PostgreSQL parameters, HBA rules and the policy.",
+            "cluster": "Manage etcd, certificates, alerts and game days, or release.",
+        },
     },
-    "Observe": {
-        "status": "Show the nodes, the logical slots or the error budget.",
-        "check": "Find problems in the service, the setup, tuning or failover.",
-        "traffic": "Show load, locks and top queries; cancel, ramp or quarantine.",
-        "incident": "Examine failovers, the audit log and lost transactions.",
-        "manual": "Print a runbook or another page of the manual.",
+    functions={
+        "check failover": ".check_failover:failover",
+        "cluster certificates": ".certificates:certificates",
+        "cluster dcs": ".dcs:dcs",
+        "cluster procedure": ".procedure:procedure",
+        "config": ".config:config",
+        "config policy": ".policy:policy",
+        "failover": ".failover:failover",
+        "failover approve": ".policy:approve",
+        "incident events": ".events:show_events",
+        "incident outcome": ".outcome:outcome",
+        "manual": ".manual:manual",
+        "node": ".node:node",
+        "pause": ".policy:pause",
+        "restart": ".restart:restart",
+        "resume": ".policy:resume",
+        "run agent": ".daemons:agent",
+        "run proxy": ".daemons:proxy",
+        "run witness": ".daemons:witness",
+        "status": ".status:status",
+        "switchover": ".switchover:switchover",
+        "traffic quarantine": ".quarantine:quarantine",
+        "traffic ramp": ".ramp:ramp",
+        "version": ".version:version",
     },
-    "Operate": {
-        "switchover": "Move the primary role to a standby, as planned work.",
-        "failover": "Promote a standby after a failure, or approve a promotion.",
-        "pause": "Suspend automatic failover for maintenance.",
-        "resume": "Resume automatic failover after a pause.",
-        "restart": "Restart the servers or the agents one at a time.",
-        "node": "Add, remove, restart or reinitialize one node.",
-        "config": "Change PostgreSQL parameters, HBA rules and the policy.",
-        "cluster": "Manage etcd, certificates, alerts and game days, or release.",
-    },
-    "Protect": {
-        "backup": "Create, list, verify and expire backups.",
-        "restore": "Restore a cluster to a point in time, or rescue a table.",
-        "region": "Manage a standby region.",
-    },
-    "Change": {
-        "apply": "Apply members, settings, roles and databases from a file.",
-        "migrate": "Check and run schema changes online.",
-        "upgrade": "Upgrade to a new major version of PostgreSQL.",
-    },
-}
-"""The visible commands by task. The summaries are kept here so that ``--help`` imports no command."""
+)
 
-_COMMANDS = {
-    "adopt": "holdfast.features.adopt.commands:adopt",
-    "adopt abort": "holdfast.features.upgrade.commands.importing:abort",
-    "adopt cutover": "holdfast.features.upgrade.commands.importing:cutover",
-    "adopt status": "holdfast.features.upgrade.commands.importing:status",
-    "apply": "holdfast.features.deploy.commands.apply:apply",
-    "backup": "holdfast.features.backup.commands.backup:backup",
-    "check": "holdfast.features.monitoring.commands.check:check",
-    "check failover": ".check_failover:failover",
-    "check index": "holdfast.features.monitoring.commands.index:index",
-    "check now": "holdfast.features.monitoring.commands.check:now",
-    "check setup": "holdfast.features.monitoring.commands.check:setup",
-    "check tuning": "holdfast.features.monitoring.commands.check:tuning",
-    "cluster certificates": ".certificates:certificates",
-    "cluster dcs": ".dcs:dcs",
-    "cluster game-day": "holdfast.features.slo.commands:game_day",
-    "cluster monitoring": "holdfast.features.monitoring.commands.export:monitoring",
-    "cluster procedure": ".procedure:procedure",
-    "cluster release": "holdfast.features.adopt.commands:release",
-    "config": ".config:config",
-    "config canary": "holdfast.features.canary.commands:canary",
-    "config policy": ".policy:policy",
-    "failover": ".failover:failover",
-    "failover approve": ".policy:approve",
-    "incident": "holdfast.features.incident.commands.incident:incident",
-    "incident capture": "holdfast.features.incident.commands.capture:capture",
-    "incident events": ".events:show_events",
-    "incident lost": "holdfast.features.incident.commands.lost:lost",
-    "incident outcome": ".outcome:outcome",
-    "init": "holdfast.features.deploy.commands.init:init",
-    "kubernetes": "holdfast.features.deploy.commands.kubernetes:kubernetes",
-    "manual": ".manual:manual",
-    "migrate": "holdfast.features.migrate.commands.migrate:migrate",
-    "node": ".node:node",
-    "pause": ".policy:pause",
-    "region": "holdfast.features.region.commands:region",
-    "restart": ".restart:restart",
-    "restore": "holdfast.features.backup.commands.restore:restore",
-    "restore rescue": "holdfast.features.backup.commands.rescue:rescue",
-    "resume": ".policy:resume",
-    "run agent": ".daemons:agent",
-    "run btrfs-snapshot": "holdfast.features.incident.commands.snapshot:btrfs_snapshot",
-    "run helper": ".daemons:helper",
-    "run proxy": ".daemons:proxy",
-    "run vip": ".daemons:vip",
-    "run witness": ".daemons:witness",
-    "status": ".status:status",
-    "status slo": "holdfast.features.slo.commands:slo",
-    "status slots": "holdfast.features.cdc.commands:slots",
-    "switchover": ".switchover:switchover",
-    "traffic activity": "holdfast.features.monitoring.commands.activity:activity",
-    "traffic cancel": "holdfast.features.monitoring.commands.activity:cancel",
-    "traffic quarantine": ".quarantine:quarantine",
-    "traffic queries": "holdfast.features.monitoring.commands.queries:queries",
-    "traffic ramp": ".ramp:ramp",
-    "upgrade": "holdfast.features.upgrade.commands.upgrade:upgrade",
-    "version": ".version:version",
-}
-_TABLE = CommandTable(_SUMMARIES, _COMMANDS)
+
+def _merge(*tables: CommandTable) -> CommandTable:
+    """Return one table with the sections in the order of their first appearance, each sorted by rank."""
+    ranks = {name: rank for table in tables for name, rank in table.ranks.items()}
+    sections: dict[str, dict[str, str]] = {}
+    for table in tables:
+        for task, summaries in table.summaries.items():
+            section = {**sections.get(task, {}), **summaries}
+            sections[task] = dict(sorted(section.items(), key=lambda item: ranks.get(item[0], 0)))
+    functions = {path: function for table in tables for path, function in table.functions.items()}
+    return CommandTable(sections, functions, ranks)
+
+
+def _collect_commands() -> CommandTable:
+    """Return the commands of the core and the features."""
+    return _merge(_CORE_COMMANDS, *(feature.COMMANDS for feature in import_features() if hasattr(feature, "COMMANDS")))
 
 
 def _load(table: CommandTable, path: str) -> click.Command:
@@ -120,7 +92,7 @@ def _load(table: CommandTable, path: str) -> click.Command:
 
 
 def _list_children(table: CommandTable, name: str) -> list[str]:
-    return [path.split()[1] for path in table.functions if path.startswith(f"{name} ")]
+    return sorted(path.split()[1] for path in table.functions if path.startswith(f"{name} "))
 
 
 def _find_command(table: CommandTable, name: str) -> click.Command | None:
@@ -129,8 +101,8 @@ def _find_command(table: CommandTable, name: str) -> click.Command | None:
     return _keep_whole_summaries(_load(table, name)) if name in table.functions else None
 
 
-def _collect_summaries() -> dict[str, Mapping[str, str]]:
-    return {**load_added_commands().summaries, **_SUMMARIES}
+def _collect_summaries() -> Mapping[str, Mapping[str, str]]:
+    return _merge(load_added_commands(), _collect_commands()).summaries
 
 
 def _keep_whole_summaries(command: click.Command) -> click.Command:
@@ -165,7 +137,7 @@ class _TaskGroup(_LazyGroup):
     """A command with subcommands from other modules. ``default_command`` runs unless the first argument names one."""
 
     def __init__(self, table: CommandTable, name: str) -> None:
-        summary = next(section[name] for section in table.summaries.values() if name in section)
+        summary = next((section[name] for section in table.summaries.values() if name in section), None)
         super().__init__(name, help=summary)
         self._table = table
         self._children = _list_children(table, name)
@@ -217,7 +189,7 @@ class _RootGroup(_LazyGroup):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         # In this order, so that a daemon never imports the lab.
-        return _find_command(_TABLE, cmd_name) or _find_command(load_added_commands(), cmd_name)
+        return _find_command(_collect_commands(), cmd_name) or _find_command(load_added_commands(), cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.list_commands(ctx)))

@@ -1,4 +1,4 @@
-"""Commands that run the daemons: ``agent``, ``witness``, ``proxy``, ``vip`` and ``helper``."""
+"""Commands that run the daemons: ``agent``, ``witness`` and ``proxy``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     SettingsT = TypeVar("SettingsT", bound=BaseModel)
 
-_config_option = click.option(
+config_option = click.option(
     "--config", "config", required=True, type=click.Path(path_type=Path), help="Configuration file (TOML)."
 )
 _check_option = click.option("--check", is_flag=True, help="Only check that this version can read the process's files.")
@@ -57,14 +57,14 @@ _requires_option = click.option(
 )
 
 
-def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
+def load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.core.config.settings import parse_settings
 
     refuse_root(path)  # the settings name programs and files
     return parse_settings(read_config(path), settings_type, str(path), os.environ)
 
 
-def _configure_logs(**context: str) -> None:
+def configure_logs(**context: str) -> None:
     import_structlog()
     from holdfast.system.logging_setup import configure_process_logs
 
@@ -73,7 +73,7 @@ def _configure_logs(**context: str) -> None:
 
 
 @click.command()
-@_config_option
+@config_option
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if it does not exist in the DCS.")
 @click.option(
     "--supervised",
@@ -93,11 +93,11 @@ def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
     from holdfast.core.config.settings import NodeSettings
 
     refuse_root_on_installed_host()
-    read_settings = partial(_load_settings, config, NodeSettings)
+    read_settings = partial(load_settings, config, NodeSettings)
     settings = read_settings()
     if supervised and not check:
         _become_supervisor(settings)
-    _configure_logs(node=settings.node.name)
+    configure_logs(node=settings.node.name)
     if not check:
         from holdfast.system.priority import reserve_capacity
 
@@ -130,7 +130,7 @@ def _become_supervisor(settings: NodeSettings) -> NoReturn:
 
 
 @click.command()
-@_config_option
+@config_option
 @_check_option
 @_requires_option
 def witness(config: Path, check: bool) -> None:
@@ -138,9 +138,9 @@ def witness(config: Path, check: bool) -> None:
     daemon.defer_sighup()
     from holdfast.core.config.settings import WitnessSettings
 
-    read_settings = partial(_load_settings, config, WitnessSettings)
+    read_settings = partial(load_settings, config, WitnessSettings)
     settings = read_settings()
-    _configure_logs(witness=settings.witness.name)
+    configure_logs(witness=settings.witness.name)
     import_aiohttp(settings)
     from holdfast.agent.run import run_witness
     from holdfast.core.features import import_parts
@@ -171,7 +171,7 @@ def _run_voter(settings: NodeSettings | WitnessSettings, name: str, run: Callabl
 
 
 @click.command()
-@_config_option
+@config_option
 def proxy(config: Path) -> None:
     """Run the proxy that clients connect to.
 
@@ -188,11 +188,11 @@ def proxy(config: Path) -> None:
     from holdfast.core.config.settings import ProxySettings
     from holdfast.proxy.net.loop import new_event_loop
 
-    settings = _load_settings(config, ProxySettings)
-    _configure_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
+    settings = load_settings(config, ProxySettings)
+    configure_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
     store_addresses()
     with contextlib.suppress(TerminatedError):
-        run_async(_run_proxy(settings, lambda: _load_settings(config, ProxySettings), inherited), new_event_loop)
+        run_async(_run_proxy(settings, lambda: load_settings(config, ProxySettings), inherited), new_event_loop)
 
 
 async def _run_proxy(
@@ -213,42 +213,3 @@ async def _run_proxy(
         await run_proxy(settings, dcs, read_settings, inherited)
     finally:
         await dcs.close()
-
-
-@click.command()
-@_config_option
-@click.option("--check", is_flag=True, help="Only check this host's subnet, kernel and programs.")
-def vip(config: Path, check: bool) -> None:
-    """Run keepalived for the virtual address of `holdfast init --vip`.
-
-    On SIGTERM, it releases the address, which ends the connections to it.
-    """
-    from holdfast.core.config.settings import VipSettings, parse_settings
-
-    if not check:  # install.sh checks the operator's copy
-        refuse_root(config)
-    settings = parse_settings(read_config(config), VipSettings, str(config), os.environ)
-    _configure_logs(vip=str(settings.address))
-    from holdfast.features.deploy.vip.run import check_host, run_vip
-
-    if check:
-        run_async(check_host(settings))
-        return
-    memory.finish_imports()
-    with contextlib.suppress(TerminatedError):
-        run_async(run_vip(partial(_load_settings, config, VipSettings)))
-
-
-@click.command()
-@_config_option
-def helper(config: Path) -> None:
-    """Run the service that sets the firewall and grows volumes for the agent.
-
-    It runs as root, and does only what its file permits. `holdfast init` writes that from the key `hooks`.
-    """
-    _configure_logs()
-    from holdfast.features.deploy.privileged_service import HelperSettings, run_helper
-
-    memory.finish_imports()
-    with contextlib.suppress(TerminatedError):
-        run_async(run_helper(partial(_load_settings, config, HelperSettings)))

@@ -4,21 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+from holdfast.core.features import CommandTable
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
 INSTALL_HINT = "Use `./holdfast` in a clone of the repository, or see `holdfast manual admin/installation#the-lab`"
-
-
-class CommandTable(NamedTuple):
-    """Commands, described without importing them."""
-
-    summaries: Mapping[str, Mapping[str, str]]
-    """The summary of each visible top-level command, by task and name."""
-    functions: Mapping[str, str]
-    """``module:function`` by the words of a command. A group that has no entry consists only of those below it."""
 
 
 @cache

@@ -6,11 +6,12 @@ the names in `Part`. A process imports only the parts that it needs, and a featu
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 PACKAGE: Final = "holdfast.features"
 
@@ -18,9 +19,20 @@ Part = Literal["settings", "finding_codes", "routes", "agent", "background", "wi
 """The modules through which a feature extends the core."""
 
 
+class CommandTable(NamedTuple):
+    """Commands, described without importing them, so that ``--help`` is fast."""
+
+    summaries: Mapping[str, Mapping[str, str]]
+    """The summary of each visible top-level command, by task and name."""
+    functions: Mapping[str, str]
+    """``module:function`` by the words of a command. A group that has no entry consists only of those below it."""
+    ranks: Mapping[str, int] = {}
+    """The position of a top-level command in its section, lowest first; by default 0. Ties keep their order."""
+
+
 @cache
 def import_features() -> tuple[ModuleType, ...]:
-    """Return the package of each feature, which holds only the table of its commands."""
+    """Return the package of each feature, which holds at most ``COMMANDS``, a `CommandTable`."""
     return tuple(import_module(f"{PACKAGE}.{name}") for name in import_module(PACKAGE).FEATURES)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -12,6 +13,8 @@ from click.testing import CliRunner
 
 from holdfast.cli import main, walk_commands
 from holdfast.cli.suggestions import EQUIVALENTS
+from holdfast.core.features import CommandTable
+from holdfast.features import FEATURES
 from tests.support.project_files import ROOT, package_files
 
 COMMANDS = dict(walk_commands())
@@ -22,7 +25,26 @@ def test_help_lists_few_commands_and_imports_none() -> None:
     output = subprocess.check_output([sys.executable, "-c", code], text=True)
     assert 0 < len(re.findall(r"^  [a-z]+  ", output, re.MULTILINE)) <= 26
     imported = set(re.findall(r"\bholdfast\w*\.\S+", output))
-    assert imported == {"holdfast.cli", "holdfast.cli.extension", "holdfast_lab.cli"}
+    tables = {"holdfast.cli", "holdfast_lab.cli", *(f"holdfast.features.{name}" for name in FEATURES)}
+    assert imported - tables == {
+        "holdfast.cli.extension",
+        "holdfast.core",
+        "holdfast.core.features",
+        "holdfast.features",
+    }
+
+
+def test_feature_adds_commands_to_sections_and_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    summaries = {"Observe": {"early": "First.", "late": "Last."}, "Other": {"extra": "Own section."}}
+    functions = dict.fromkeys(("early", "late", "extra one", "check more"), "holdfast.cli.version:version")
+    feature = SimpleNamespace(COMMANDS=CommandTable(summaries, functions, ranks={"early": -1}))
+    monkeypatch.setattr("holdfast.cli.import_features", lambda: (feature, SimpleNamespace()))
+    output = CliRunner().invoke(main, ["--help"]).output
+    assert re.search(r"Observe:\n  early .*\n  status (.*\n)+  late .*\n\nOperate:", output)
+    assert re.search(r"Other:\n  extra +Own section.\n$", output)
+    paths = dict(walk_commands()).keys()
+    assert {"check failover", "check more", "extra one", "incident events"} <= paths
+    assert not {"backup", "check now", "run vip"} & paths
 
 
 @pytest.mark.parametrize("name", [name for name, command in COMMANDS.items() if isinstance(command, click.Group)])

@@ -11,7 +11,7 @@ import pytest
 import trustme
 
 OPTIONAL = {"boto3", "botocore", "cryptography", "holdfast_lab", "jinja2", "opentelemetry", "pygments", "rich", "yaml"}
-START = "from holdfast.cli import daemons; daemons._configure_logs()"
+START = "from holdfast.cli import daemons; daemons.configure_logs()"
 COUNT_AUTHORITIES = """
 import gc, ssl
 from holdfast.cli import main

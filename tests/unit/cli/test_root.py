@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.cluster_lookup import read_client_settings
-from holdfast.cli.daemons import agent, helper, proxy, vip, witness
+from holdfast.cli.daemons import agent, proxy, witness
 from holdfast.cli.dcs import member
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.dcs import local_member
@@ -20,6 +20,7 @@ from holdfast.dcs.etcd_gateway import build_tls_context
 from holdfast.features.adopt.commands import adopt, release
 from holdfast.features.backup.commands.backup import list_backups
 from holdfast.features.backup.commands.restore import restore
+from holdfast.features.deploy.commands.daemons import helper, vip
 from holdfast.features.migrate.commands.check import Rehearser
 from holdfast.features.monitoring.commands.check import setup
 from holdfast.system import account
@@ -94,7 +95,8 @@ def test_root_sends_no_other_file_as_a_token(directory: Path, name: str) -> None
 def unchanged_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the services from changing the signals and the logging of the test's process."""
     monkeypatch.setattr("holdfast.system.daemon.defer_sighup", lambda: None)
-    monkeypatch.setattr("holdfast.cli.daemons._configure_logs", lambda **context: None)
+    for module in ("holdfast.cli.daemons", "holdfast.features.deploy.commands.daemons"):
+        monkeypatch.setattr(f"{module}.configure_logs", lambda **context: None)
 
 
 @pytest.mark.usefixtures("unchanged_process")

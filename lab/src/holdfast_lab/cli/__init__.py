@@ -1,6 +1,6 @@
 """The commands that the lab adds to ``holdfast``."""
 
-from holdfast.cli.extension import CommandTable
+from holdfast.core.features import CommandTable
 
 COMMANDS = CommandTable(
     summaries={

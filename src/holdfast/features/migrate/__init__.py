@@ -1,1 +1,14 @@
 """Online execution of SQL migration files (``holdfast migrate``)."""
+
+from holdfast.core.features import CommandTable
+
+COMMANDS = CommandTable(
+    summaries={
+        "Change": {
+            "migrate": "Check and run schema changes online.",
+        },
+    },
+    functions={
+        "migrate": "holdfast.features.migrate.commands.migrate:migrate",
+    },
+)
