@@ -7,8 +7,7 @@ import re
 from functools import cache
 
 from holdfast.cli.manual import read_page
-from holdfast.core.model.finding_codes import CODES
-from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.findings import CODES, Finding, Severity
 from holdfast.features.monitoring.export.rendering import ExportOptions
 from tests.lint.test_manual_commands import find_command_lines, find_unknown_words
 from tests.support.project_files import ROOT

@@ -1,8 +1,12 @@
-"""The codes of all findings, with their runbooks. Scripts and alerts use the codes, so they must not change."""
+"""The codes of findings, with their runbooks. Scripts and alerts use the codes, so they must not change.
+
+This module lists the codes that the core, or more than one feature, uses. A feature lists its own in ``GROUPS`` of its
+part ``finding_codes``, and `holdfast.core.model.findings` merges the tables.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
@@ -19,6 +23,8 @@ class Area(StrEnum):
 class CodeGroup:
     """Codes, separated by spaces, that share a page of the manual and a remedy for findings without a hint."""
 
+    rank: int
+    """Lower ranks are shown first, and so are earlier codes of a group. Causes precede their effects."""
     codes: str
     area: Area
     page: str
@@ -32,46 +38,106 @@ class CodeGroup:
         return self.remedy.rpartition(". ")[2]
 
 
-_SERVICE_LOGS: Final = "On that host, run `journalctl -u 'holdfast-*' -n 50`."
+SERVICE_LOGS: Final = "On that host, run `journalctl -u 'holdfast-*' -n 50`."
 SERVER_LOG_COMMAND: Final = "`tail /var/lib/holdfast/data.holdfast/log/*` (beside postgres.data_dir)"
 
+# Other groups share the runbook and the remedy of these.
+OUTAGE: Final = CodeGroup(
+    100,
+    "dead unreachable hung",
+    Area.NOW,
+    "runbooks/primary-outage.md",
+    "Do not promote a standby by hand. `holdfast check failover` shows what a failover needs.",
+)
+DISK_SPACE: Final = CodeGroup(
+    210,
+    "disk_full",
+    Area.NOW,
+    "runbooks/disk-exhaustion.md",
+    "Free space or enlarge the volume. Do not remove files from pg_wal. On that host, run `df -h` and `df -i`.",
+)
+LAG: Final = CodeGroup(
+    1000,
+    "replay_paused replay_delayed replay_conflict wal_receive_stalled replay_stalled",
+    Area.NOW,
+    "runbooks/rising-lag.md",
+    f"Check the standby's network and storage. On its host, run {SERVER_LOG_COMMAND}.",
+)
+LATENCY: Final = CodeGroup(
+    1300,
+    "expensive_query",
+    Area.NOW,
+    "runbooks/high-latency.md",
+    "Tune the query, or check the standby that the finding names. `holdfast traffic activity` shows the waits.",
+)
+SERVICE_FAILURE: Final = CodeGroup(
+    1600,
+    "archiver_failing archiver_stalled",
+    Area.NOW,
+    "runbooks/findings.md",
+    SERVICE_LOGS,
+)
+REDUNDANCY: Final = CodeGroup(
+    1710,
+    "replication_stalled peer_unreachable zone_redundancy_lost",
+    Area.NOW,
+    "runbooks/findings.md",
+    "Restore the missing standbys or voters. `holdfast check failover` shows what a failover needs.",
+    is_symptom=True,
+)
+INCOMPLETE_CHECK: Final = CodeGroup(
+    2410,
+    "component_slow not_examined proxy_not_checked",
+    Area.NOW,
+    "runbooks/findings.md",
+    "Run `holdfast check setup`, which tests each connection.",
+)
+CONFIGURATION: Final = CodeGroup(
+    2700,
+    "config_rejected",
+    Area.SETUP,
+    "runbooks/findings.md",
+    "After the change, run `systemctl reload holdfast-agent` (or holdfast-proxy) on that host. "
+    "Confirm the change with `holdfast check`.",
+)
+SETUP_CHECK: Final = CodeGroup(
+    3300,
+    "holdfast_versions",
+    Area.SETUP,
+    "admin/doctor.md",
+    "`holdfast check setup` repeats this check.",
+)
+TUNING_CHECK: Final = CodeGroup(
+    3410,
+    "missing_index",
+    Area.TUNING,
+    "admin/advice.md",
+    "`holdfast check tuning` shows the current state.",
+)
+
 GROUPS: Final = (
+    OUTAGE,
+    DISK_SPACE,
     CodeGroup(
-        "dead unreachable hung no_primary",
-        Area.NOW,
-        "runbooks/primary-outage.md",
-        "Do not promote a standby by hand. `holdfast check failover` shows what a failover needs.",
-    ),
-    CodeGroup(
-        "inodes temp_files archiver region_slot standby_slot slot wal_size data_growth disk_filling disk_full "
-        "writes_restricted volume_at_ceiling volume_not_grown snapshot_not_removed snapshot_unavailable helper_stopped",
-        Area.NOW,
-        "runbooks/disk-exhaustion.md",
-        "Free space or enlarge the volume. Do not remove files from pg_wal. On that host, run `df -h` and `df -i`.",
-    ),
-    CodeGroup(
+        300,
         "operator_required process_failing storage_stalled process_stopped agent_unreachable dcs_not_writable "
         "ha_loop_stalled proxy_unavailable configuration_invalid locale_missing tablespace_missing not_a_member "
         "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified "
         "policy_unreadable component_missing rehearsal_failed server_failing",
         Area.NOW,
         "runbooks/findings.md",
-        _SERVICE_LOGS,
+        SERVICE_LOGS,
     ),
     CodeGroup(
-        "region_fenced region_promotion_pending region_diverged region_unpaired region_unreachable region_slot_lost "
-        "region_not_streaming region_lag",
+        400,
+        "region_fenced region_promotion_pending region_diverged region_unpaired region_unreachable "
+        "region_slot_lost region_not_streaming region_lag",
         Area.NOW,
         "runbooks/findings.md",
         "Run `holdfast region status` in both regions.",
     ),
     CodeGroup(
-        "prepared_transaction",
-        Area.NOW,
-        "runbooks/client-errors.md",
-        "Ask its transaction manager first: if the other participants committed, use `COMMIT PREPARED` instead.",
-    ),
-    CodeGroup(
+        600,
         "lock_holder",
         Area.NOW,
         "runbooks/high-latency.md",
@@ -79,78 +145,32 @@ GROUPS: Final = (
         "`holdfast traffic activity` shows the queue.",
     ),
     CodeGroup(
+        700,
         "crashing_query large_backend memory_low connections_exhausted",
         Area.NOW,
         "runbooks/memory-and-connections.md",
         "Reduce the number of connections, or the memory that their statements use. "
         "`holdfast traffic activity` shows the sessions.",
     ),
+    LAG,
+    replace(LAG, rank=1020, codes="wal_receive_lag replay_backlog"),
+    LATENCY,
     CodeGroup(
-        "xid_wraparound multixact_wraparound sequence_limit",
-        Area.TUNING,
-        "admin/advice.md",
-        "`holdfast check tuning` shows the current state.",
-    ),
-    CodeGroup(
-        "logins_failing statements_failing procedure_interrupted",
-        Area.NOW,
-        "runbooks/client-errors.md",
-        "Look for the last release, migration, or change of a privilege or setting. "
-        "`holdfast incident events` lists the changes made through Holdfast.",
-    ),
-    CodeGroup(
-        "replay_paused replay_delayed replay_conflict wal_receive_stalled replay_stalled write_burst slow_receive "
-        "slow_replay wal_receive_lag replay_backlog not_streaming",
-        Area.NOW,
-        "runbooks/rising-lag.md",
-        f"Check the standby's network and storage. On its host, run {SERVER_LOG_COMMAND}.",
-    ),
-    CodeGroup(
-        "slow_storage",
-        Area.NOW,
-        "runbooks/disk-exhaustion.md",
-        "Check the volume's IOPS limit. On that host, run `iostat -x 1` and `journalctl -k`.",
-    ),
-    CodeGroup(
-        "temp_file_spill",
-        Area.NOW,
-        "runbooks/high-latency.md",
-        "Add an index that avoids the sort or hash, or raise work_mem for that statement's role. "
-        "`holdfast traffic queries` lists the statements.",
-    ),
-    CodeGroup(
-        "expensive_query slow_synchronous_standby",
-        Area.NOW,
-        "runbooks/high-latency.md",
-        "Tune the query, or check the standby that the finding names. `holdfast traffic activity` shows the waits.",
-    ),
-    CodeGroup(
-        "long_query identical_queries full_scan",
-        Area.NOW,
-        "runbooks/findings.md",
-        "Find the statements with `holdfast traffic queries`, and examine them with EXPLAIN.",
-    ),
-    CodeGroup(
+        1500,
         "checkpoint",
         Area.NOW,
         "runbooks/high-latency.md",
         "Make checkpoints rarer with `holdfast config set max_wal_size=SIZE`, or raise the volume's IOPS limit.",
     ),
-    CodeGroup(
-        "archiver_failing archiver_stalled wal_archive_failing wal_archive_lagging wal_archive_gap slot_lost "
-        "impostor_standby worker_down worker_unresponsive service_failed background_unresponsive check_failed",
-        Area.NOW,
-        "runbooks/findings.md",
-        _SERVICE_LOGS,
+    SERVICE_FAILURE,
+    replace(
+        SERVICE_FAILURE,
+        rank=1630,
+        codes="impostor_standby worker_down worker_unresponsive service_failed background_unresponsive check_failed",
     ),
+    REDUNDANCY,
     CodeGroup(
-        "writes_blocked replication_stalled peer_unreachable zone_redundancy_lost cluster_degraded",
-        Area.NOW,
-        "runbooks/findings.md",
-        "Restore the missing standbys or voters. `holdfast check failover` shows what a failover needs.",
-        is_symptom=True,
-    ),
-    CodeGroup(
+        1800,
         "io_saturated",
         Area.NOW,
         "runbooks/disk-exhaustion.md",
@@ -158,6 +178,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
+        1900,
         "cpu_saturated",
         Area.NOW,
         "runbooks/high-latency.md",
@@ -165,6 +186,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
+        2000,
         "pool_exhausted login_storm",
         Area.NOW,
         "runbooks/memory-and-connections.md",
@@ -172,13 +194,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
-        "clients_interrupted",
-        Area.NOW,
-        "runbooks/client-errors.md",
-        "Look for a lock or a slow query first. `holdfast traffic activity` shows what the sessions wait for.",
-        is_symptom=True,
-    ),
-    CodeGroup(
+        2200,
         "circuit_open reads_excluded admission_limited proxy_reconnecting",
         Area.NOW,
         "runbooks/findings.md",
@@ -186,98 +202,28 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
+        2300,
         "limited_redundancy",
         Area.NOW,
         "runbooks/findings.md",
         "Declare more hosts, and run `holdfast apply FILE`.",
     ),
+    INCOMPLETE_CHECK,
     CodeGroup(
-        "cluster_creating component_slow not_examined proxy_not_checked",
-        Area.NOW,
-        "runbooks/findings.md",
-        "Run `holdfast check setup`, which tests each connection.",
-    ),
-    CodeGroup(
-        "game_day region_promoted primary_degraded policy_changed",
-        Area.NOW,
-        "runbooks/findings.md",
-        "See `holdfast incident events` for that time.",
-    ),
-    CodeGroup(
+        2600,
         "durability_setting durability_opt_out unlogged_tables commit_warning_hidden region_asynchronous",
         Area.SETUP,
         "runbooks/findings.md",
         "Remove the setting, unless the data may be lost in a failover. Confirm the change with `holdfast check`.",
     ),
-    CodeGroup(
-        "config_rejected config_not_copied reload_failed settings_need_restart restart_needed setting_overridden "
-        "parameter_raised hba_edited unreadable_file upkeep_failed zone_not_applied collation_version_mismatch "
-        "agent_token_invalid certificate_expiring",
-        Area.SETUP,
-        "runbooks/findings.md",
-        "After the change, run `systemctl reload holdfast-agent` (or holdfast-proxy) on that host. "
-        "Confirm the change with `holdfast check`.",
+    CONFIGURATION,
+    replace(
+        CONFIGURATION,
+        rank=2720,
+        codes="reload_failed settings_need_restart restart_needed setting_overridden parameter_raised hba_edited "
+        "unreadable_file upkeep_failed zone_not_applied collation_version_mismatch agent_token_invalid "
+        "certificate_expiring",
     ),
-    CodeGroup(
-        "pending_restart",
-        Area.SETUP,
-        "runbooks/findings.md",
-        "Find the origin of the change with `holdfast config history`.",
-    ),
-    CodeGroup(
-        "repository_unusable wal_retention_failed configuration_not_stored backup_job_failed "
-        "backup_verification_failed backup_overdue backup_restore_too_slow",
-        Area.SETUP,
-        "runbooks/findings.md",
-        "Run `holdfast backup list` and, on that host, `journalctl -u holdfast-agent`.",
-    ),
-    CodeGroup(
-        "delayed_standby_stalled",
-        Area.SETUP,
-        "runbooks/findings.md",
-        _SERVICE_LOGS,
-    ),
-    CodeGroup(
-        "consumer_direct",
-        Area.SETUP,
-        "admin/cdc.md",
-        "Let the consumer use a replication connection to a proxy's read-write port, which `holdfast status` shows.",
-    ),
-    CodeGroup(
-        "consumer_stalled slot_not_ready",
-        Area.SETUP,
-        "admin/cdc.md",
-        "See `holdfast status slots`, and make the consumer catch up.",
-    ),
-    CodeGroup(
-        "holdfast_versions postgresql_versions etcd_versions etcd_version postgresql_programs backup_engine "
-        "discovery agent proxy region connection tls certificate_files certificate_expiry clock_skew open_files "
-        "memory_overcommit disk_space disk_inodes disk_encryption backup_repository etcd_health etcd_alarms "
-        "etcd_size etcd_permissions etcd_authentication etcd_members reserved_capacity not_checked",
-        Area.SETUP,
-        "admin/doctor.md",
-        "`holdfast check setup` repeats this check.",
-    ),
-    CodeGroup(
-        "xmin_horizon autovacuum_disabled vacuum_debt "
-        "stale_statistics table_bloat index_bloat invalid_index duplicate_index unused_index missing_index "
-        "shared_buffers hot_rows checkpoints write_headroom partitioning sharding scheduled_checks",
-        Area.TUNING,
-        "admin/advice.md",
-        "`holdfast check tuning` shows the current state.",
-    ),
+    SETUP_CHECK,
+    TUNING_CHECK,
 )
-"""Causes precede their effects."""
-
-CODES: Final = {code: group for group in GROUPS for code in group.codes.split()}
-_RANKS: Final = {code: rank for rank, code in enumerate(CODES)}
-_OTHER_VERSION: Final = CodeGroup("", Area.NOW, "runbooks/findings.md", _SERVICE_LOGS)
-
-
-def get_group(code: str) -> CodeGroup:
-    """Return the group of any code, because a process of another version may report one that is not listed."""
-    return CODES.get(code, _OTHER_VERSION)
-
-
-def get_rank(code: str) -> int:
-    return _RANKS.get(code, len(_RANKS))

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
-from holdfast.core.model.finding_codes import Area, get_group, get_rank
+from holdfast.core.features import import_parts
+from holdfast.core.model import finding_codes
+from holdfast.core.model.finding_codes import SERVICE_LOGS, Area, CodeGroup
 from holdfast.core.model.quoting import format_name
 
 UNLOGGED_TABLES = "unlogged_tables"
@@ -18,6 +20,22 @@ VERBATIM_PREFIXES = ("    ", "  RUNBOOK: ")
 """Beginnings of the lines of `render_finding` that consist of SQL or a command."""
 LOW_MEMORY_PERCENT = 5.0
 """Available memory, as a percentage of the total, below which a host counts as out of memory."""
+
+# Read on import, so that no process reads the disk when it reports a finding. The parts must not import this module.
+_GROUPS: Final = [group for part in (finding_codes, *import_parts("finding_codes")) for group in part.GROUPS]
+CODES: Final = {code: group for group in sorted(_GROUPS, key=lambda group: group.rank) for code in group.codes.split()}
+"""The codes of the core and of all features, in the order of their ranks."""
+_RANKS: Final = {code: rank for rank, code in enumerate(CODES)}
+_OTHER_VERSION: Final = CodeGroup(0, "", Area.NOW, "runbooks/findings.md", SERVICE_LOGS)
+
+
+def get_group(code: str) -> CodeGroup:
+    """Return the group of any code, because a process of another version may report one that is not listed."""
+    return CODES.get(code, _OTHER_VERSION)
+
+
+def get_rank(code: str) -> int:
+    return _RANKS.get(code, len(_RANKS))
 
 
 class Severity(StrEnum):

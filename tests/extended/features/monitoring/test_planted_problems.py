@@ -17,7 +17,8 @@ from playwright.async_api import expect
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.api.proxy_status import read_proxy_status
-from holdfast.core.model.finding_codes import Area, get_group
+from holdfast.core.model.finding_codes import Area
+from holdfast.core.model.findings import get_group
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.monitoring.checks.operations import collect_findings
 from holdfast.postgres.installation import Installation
