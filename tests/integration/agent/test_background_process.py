@@ -67,7 +67,7 @@ def create_services(directory: Path, context: BackgroundContext) -> BackgroundSe
         if "program" in request.query:
             await run_executable(["sh", "-c", "sleep 100 & wait"], None)
         if "report" in request.query:
-            context.event_log.record("cache.cold", context.epoch, reason="test")
+            context.event_log.record("table.rescued", context.epoch, reason="test")
             context.replace_findings("test", [ALARM])
             try:
                 await context.call("a request")
@@ -232,8 +232,8 @@ async def test_programs_of_a_killed_child_end_but_not_those_of_another_node(tmp_
 
 async def test_killed_child_is_reported_and_replaced_without_clearing_its_alarms(tmp_path: Path) -> None:
     async with run_parent(tmp_path) as parent:
-        assert (await parent.post("report"))["error"] == "refused SetDumping(is_dumping=True)"
-        assert parent.events.counts["cache.cold"] == 1
+        assert (await parent.post("report"))["error"] == "refused a request"
+        assert parent.events.counts["table.rescued"] == 1
         child = parent.child
         child.kill()
         await wait_until(lambda: parent.process.pid not in (None, child.pid) and not child.is_running())

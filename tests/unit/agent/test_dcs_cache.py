@@ -189,7 +189,6 @@ async def test_swap_fails_if_state_changed_since_decision(
         Mock(),
         is_remote_hold_pending=Mock(),
         find_demotion_blocker=Mock(),
-        count_ready_slots=Mock(),
     )
     revision = await put_state(dcs, make_state())
     decided_on = observation(cluster_state=make_state(), cluster_state_revision=revision)
@@ -228,7 +227,6 @@ async def test_lost_dcs_response_is_resolved_before_reconfiguring_postgres(
         Mock(),
         is_remote_hold_pending=Mock(),
         find_demotion_blocker=Mock(),
-        count_ready_slots=Mock(),
     )
     revision = await put_state(dcs, make_state())
     while cache.cluster_state != make_state():
@@ -268,7 +266,6 @@ async def test_events_are_ordered_causally_despite_clock_skew(
         Mock(),
         is_remote_hold_pending=Mock(),
         find_demotion_blocker=Mock(),
-        count_ready_slots=Mock(),
     )
     other, other_cache = EventLog(behind, "n3", TIMEOUTS), DcsCache(behind, KEYS, changes)
     watching = [asyncio.create_task(cache.run()), asyncio.create_task(other_cache.run())]

@@ -12,6 +12,14 @@ import trustme
 
 OPTIONAL = {"boto3", "botocore", "cryptography", "holdfast_lab", "jinja2", "opentelemetry", "pygments", "rich", "yaml"}
 START = "from holdfast.cli import daemons; daemons.configure_logs()"
+SERVICES_OF_THE_HA_LOOP = {
+    "canary.service",  # a promotion removes the change
+    "cdc.service",  # an election counts the ready slots
+    "incident.capture.service",
+    "incident.lost.service",  # both precede a rewind
+    "monitoring.response.service",  # it restricts writes before a disk is full
+    "upgrade.in_place.service",  # it takes the server from the HA loop
+}
 COUNT_AUTHORITIES = """
 import gc, ssl
 from holdfast.cli import main
@@ -42,6 +50,17 @@ def test_process_loads_no_library_that_it_does_not_use(code: str, unused: set[st
     command = [sys.executable, "-c", f"{code}; import sys; print(*sys.modules)"]
     loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
     assert (OPTIONAL | unused).intersection(loaded) == set()
+
+
+def test_process_of_the_ha_loop_loads_no_command_and_no_background_service() -> None:
+    parts = "import holdfast.agent.run; from holdfast.core.features import import_parts as load"
+    code = f"{START}; {parts}; load('agent'); load('routes'); import sys; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert OPTIONAL.isdisjoint(loaded)
+    assert [name for name in loaded if name.startswith("holdfast.cluster.")] == []
+    features = {name.removeprefix("holdfast.features.") for name in loaded if name.startswith("holdfast.features.")}
+    assert {name for name in features if {"background", "commands", "operations"} & set(name.split("."))} == set()
+    assert {name for name in features if name.endswith(".service")} <= SERVICES_OF_THE_HA_LOOP
 
 
 @pytest.mark.parametrize("has_own_authority", [False, True])

@@ -10,6 +10,7 @@ from holdfast.features.backup.archiver_client import EnableArchiving, SetDumping
 from holdfast.features.backup.fallback import ArchiveFallback
 from holdfast.features.backup.seeding import Seeder
 from holdfast.features.backup.segments import build_segment_route
+from holdfast.postgres.instance import Instance
 
 
 def install(node: NodeAssembly) -> None:
@@ -31,13 +32,6 @@ def install(node: NodeAssembly) -> None:
     async def wait_until_archived(request: WaitForArchive) -> object:
         return await archivers[request.repository].wait_until_archived(request.lsn)
 
-    async def set_dumping(request: SetDumping) -> None:
-        if not (request.is_dumping or instance.configuration.is_dumping):
-            return
-        instance.configuration.is_dumping = request.is_dumping
-        if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
-            await instance.apply_config()
-
     node.server.seed = Seeder(agent, instance, first).seed
     node.services += [first.run, second.run, fallback.run]
     node.routes.append(build_segment_route(first.find_local_wal))
@@ -45,4 +39,13 @@ def install(node: NodeAssembly) -> None:
     node.shared[SharedState] = build_shared_state
     node.calls[EnableArchiving] = enable
     node.calls[WaitForArchive] = wait_until_archived
-    node.calls[SetDumping] = set_dumping
+    node.calls[SetDumping] = lambda request: set_dumping(instance, request.is_dumping)
+
+
+async def set_dumping(instance: Instance, is_dumping: bool) -> None:
+    """Switch the hot_standby_feedback that a dump needs. Raises `PostgresError`."""
+    if not (is_dumping or instance.configuration.is_dumping):
+        return
+    instance.configuration.is_dumping = is_dumping
+    if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
+        await instance.apply_config()

@@ -62,7 +62,7 @@ async def test_report_omits_parameter_values_and_hba_rules(monkeypatch: pytest.M
     cluster.dcs().get = AsyncMock(return_value=Mock(value=ClusterConfig(history=(change,)).to_json()))
     log = await operations.read_incident_log(cluster)
     for_operator = render_incident_html(log.get_incident(2), log.cluster, [], log.objectives)
-    for_viewer = str(await SECTIONS["report"](cluster, 2))
+    for_viewer = str(await SECTIONS["report"].read(cluster, 2))
     assert "work_mem" in for_viewer
     for value in ("77MB", "payroll"):
         assert value in for_operator
@@ -76,7 +76,7 @@ async def test_marks_claim_only_what_the_event_log_shows(monkeypatch: pytest.Mon
 
     async def read(*events: object, from_dcs: bool = True) -> tuple[str, float | None]:
         monkeypatch.setattr(operations, "read_events", AsyncMock(return_value=(events, from_dcs)))
-        section: Any = await SECTIONS["incidents"](cluster)
+        section: Any = await SECTIONS["incidents"].read(cluster)
         return section["changes"][-1]["kind"], section["complete_since_ms"]
 
     events = failover(0, "n1", "n2", 2)
@@ -109,4 +109,6 @@ async def test_reports_are_built_one_at_a_time(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(activity, "build_report", build)
     now_s = int(time.time())
-    await asyncio.gather(*(SECTIONS["activity"](Mock(nodes=()), now_s - length_s, now_s) for length_s in (60, 900)))
+    await asyncio.gather(
+        *(SECTIONS["activity"].read(Mock(nodes=()), now_s - length_s, now_s) for length_s in (60, 900))
+    )
