@@ -21,7 +21,7 @@ from holdfast import __version__
 from holdfast.agent.worker import ALLOWED_METHODS
 from holdfast.api.worker import get_method_types
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.settings import ClientSettings, NodeSettings, ProxySettings, VipSettings, WitnessSettings
+from holdfast.core.config.settings import FILE_MODELS
 from holdfast.core.model.compatibility import parse_release
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
@@ -35,7 +35,7 @@ SNAPSHOT = ROOT / "tests/lint/released_formats.json"
 Formats = dict[str, dict[str, Any]]
 """Properties by dotted name. ``*`` stands for any key of a mapping, and ``[]`` for any item of a list."""
 
-FILES = {kind.__name__: kind for kind in (NodeSettings, WitnessSettings, ProxySettings, VipSettings, ClientSettings)}
+FILES = {kind.__name__: kind for kind in FILE_MODELS}
 FIXED = frozenset({
     "ArchiveState", "BackupRecord", "ClusterMove", "Event", "FencingRecord", "FinishedMigration",
     "HoldAcknowledgement", "HoldRequest", "IsolationRecord", "MoveReport", "NetworkFenceRecord", "QuarantinedQuery",

@@ -138,6 +138,10 @@ DEVELOPER_OPTIONS = (
     "breaker_failure_threshold", "breaker_open_ms", "backup_start_delay_s", "standby_readmit_delay_ms",
 )  # fmt: skip
 """Parameters of Holdfast's own algorithms. A setting that is in neither table is an advanced setting."""
+FIELD_ORDER = {
+    "NodeSettings": {"hooks": ("capture", "backup")},
+}  # fmt: skip
+"""By model, the fields of features that are listed after a related field of the core. Any others are listed last."""
 SETTING_COLUMNS = ("Setting", "Type", "Default", "Range", "Description")
 
 
@@ -176,7 +180,7 @@ def render_main_settings(groups: dict[str, list[tuple[str, ...]]]) -> str:
     lines += ["", "## Commands", "", "The file of the commands has `cluster.name`, `[dcs]`, `[tls]` and these:", ""]
     lines += render_table(SETTING_COLUMNS, list(describe_settings("api.", ClientApiSettings).values()))
     lines += ["", "## Tables of each file", ""]
-    tables = [(name, ", ".join(f"`[{s}]`" for s in model.model_fields)) for name, model in PROCESSES.items()]
+    tables = [(name, ", ".join(f"`[{s}]`" for s in list_fields(model))) for name, model in PROCESSES.items()]
     lines += render_table(("Process", "Tables"), tables)
     lines += ["", "Use the same `[timeouts]`, `[thresholds]` and backup repository in all files that have them."]
     return "\n".join(lines) + "\n"
@@ -225,12 +229,24 @@ def render_sections(rows: dict[str, tuple[str, ...]]) -> Iterator[str]:
     yield from render_table(SETTING_COLUMNS, [rows[name] for name in describe_policy() if name in rows])
 
 
+def list_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
+    return order_fields(model.__name__, model.model_fields)
+
+
+def order_fields(model_name: str, fields: dict[str, Any]) -> dict[str, Any]:
+    """Return ``fields`` in the order of `FIELD_ORDER`."""
+    followers = FIELD_ORDER.get(model_name, {})
+    placed = {name for names in followers.values() for name in names}
+    order = [name for first in fields if first not in placed for name in (first, *followers.get(first, ()))]
+    return {name: fields[name] for name in order if name in fields}
+
+
 def list_sections() -> dict[str, Any]:
     """Return the model of each section of the processes' files, by name."""
     return {
         name: (*get_args(field.annotation), field.annotation)[0]  # an optional section is `Model | None`
         for model in PROCESSES.values()
-        for name, field in model.model_fields.items()
+        for name, field in list_fields(model).items()
     }
 
 
@@ -242,7 +258,7 @@ def describe_policy() -> dict[str, tuple[str, ...]]:
 def describe_settings(prefix: str, model: type[BaseModel]) -> dict[str, tuple[str, ...]]:
     """Return the table row of each field by its qualified name."""
     rows: dict[str, tuple[str, ...]] = {}
-    for name, field in model.model_fields.items():
+    for name, field in list_fields(model).items():
         if model is Policy and name in ("nodes", "classes", "format"):
             continue
         assert issubclass(model, Section)

@@ -10,7 +10,8 @@ from typing import Any
 import pyrage
 import pytest
 
-from holdfast.core.config.settings import CaptureSettings, NodeSettings
+from holdfast.core.config.settings import NodeSettings
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast_lab.sandbox import configs
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster

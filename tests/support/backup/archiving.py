@@ -10,7 +10,6 @@ from typing import Any
 
 from aiohttp import web
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.api_version import VERSION_HEADERS
 from holdfast.core.model.cluster_state import Region
@@ -18,6 +17,7 @@ from holdfast.core.model.errors import DcsUnavailableError, PostgresError
 from holdfast.core.model.findings import Finding
 from holdfast.features.backup.archiver import Archiver
 from holdfast.features.backup.segments import build_segment_route
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.server import Server
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait
@@ -44,8 +44,9 @@ class ArchivingNode:
         self._cluster, self.server, self.name = cluster, server, server.instance.node
         self.port = free_port()
         self.api_url = f"http://127.0.0.1:{self.port}"
+        section = BackupSettings.model_validate({"repository": str(cluster.repository)} | backup)
         self.settings = SimpleNamespace(
-            backup=BackupSettings.model_validate({"repository": str(cluster.repository)} | backup),
+            get=lambda _: section,
             timeouts=Timeouts().model_copy(update=_TIMEOUTS),
             cluster=SimpleNamespace(name="main"),
             tls=None,

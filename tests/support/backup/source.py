@@ -11,13 +11,13 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.planning import RestoreTarget
 from holdfast.features.backup.recovery import Recovery, open_recovery
 from holdfast.features.backup.repository import Repository, create_repository
 from holdfast.features.backup.restore import describe_plan
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.server import Server

@@ -10,7 +10,6 @@ import pytest
 
 from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.features.backup.fallback import ArchiveFallback
@@ -41,7 +40,7 @@ async def test_promotion_uses_the_position_after_a_new_check() -> None:
 
 @pytest.mark.parametrize("dry_run", [False, True])
 async def test_promotion_of_a_relay_without_a_repository_needs_skip_archive(dry_run: bool) -> None:
-    agent = Mock(observation=relay(), settings=Mock(backup=BackupSettings(), timeouts=TIMEOUTS))
+    agent = Mock(observation=relay(), settings=Mock(get=lambda kind: kind(), timeouts=TIMEOUTS))
     own = ArchiveFallback(agent, Mock(state_dir=Path("state"))).extend_report(report(N1))
     control = create_control([relay()] * 3, own.archive_fallback)
     ok, message = await control.change_region({**PROMOTE, "dry_run": dry_run})

@@ -13,7 +13,6 @@ from pydantic import BaseModel, ValidationError
 
 from holdfast.core.config.settings import (
     ApiSettings,
-    BackupSettings,
     ClientApiSettings,
     ClientSettings,
     ClusterSettings,
@@ -30,6 +29,7 @@ from holdfast.core.config.settings import (
 from holdfast.core.config.toml_writer import to_toml
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.system.files import write_atomically
 from holdfast_lab.sandbox.layout import LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
 
@@ -79,7 +79,7 @@ def build_client_settings(layout: ClusterLayout, file: ClusterFile) -> ClientSet
 
 def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> NodeSettings:
     ports = file.ports.nodes[name]
-    return NodeSettings(
+    settings = NodeSettings(
         cluster=_build_cluster_settings(file),
         node=NodeIdentity(name=name, state_dir=layout.node(name) / "state"),
         postgres=PostgresSettings(
@@ -95,8 +95,8 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
         api=_build_api_settings(layout, ports.api),
         dcs=build_dcs_settings(layout, file),
         tls=_build_tls_settings(layout, file, name),
-        backup=_build_backup_settings(layout, file, name),
     )
+    return settings.model_copy(update={"backup": _build_backup_settings(layout, file, name)})
 
 
 def _build_backup_settings(layout: ClusterLayout, file: ClusterFile, node: str) -> BackupSettings:

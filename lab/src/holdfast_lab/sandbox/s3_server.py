@@ -14,9 +14,9 @@ from pathlib import Path
 
 import aiohttp
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, HostEnvironmentError
 from holdfast.features.backup.engines.programs import find_program
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
 from holdfast.system.files import make_directory, write_durably
 from holdfast.system.security.pki import CertificateAuthority

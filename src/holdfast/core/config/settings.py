@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
+from holdfast.core.config.extension import Extensible, add_sections, list_feature_settings
 from holdfast.core.config.overrides import SettingPath, apply_overrides
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
@@ -19,7 +20,6 @@ from holdfast.core.config.validation import (
     CLUSTER_NAME_PATTERN,
     HTTP_URL_PATTERN,
     ROLE_PATTERN,
-    UPLOAD_URL_PATTERN,
     ZONE_PATTERN,
     Section,
     format_validation_error,
@@ -363,158 +363,6 @@ class IsolationSettings(Section):
         return _normalize_networks(value)
 
 
-class CaptureSettings(Section):
-    """``[capture]``: the diagnostic copy of a failed node, taken before it is changed."""
-
-    directory: Path | None = None
-    """Directory for captures, preferably not on the data disk. Default: `captures` in `node.state_dir`."""
-    max_bytes: int = Field(4 * 1024**3, ge=1024**2)
-    """Size limit of one capture."""
-    server_log_bytes: int = Field(64 * 1024**2, ge=0)
-    """Amount of the most recent server log to capture."""
-    wal_before_divergence_bytes: int = Field(64 * 1024**2, ge=0)
-    """Amount of WAL before the divergence point to capture."""
-    include_data_files: bool = False
-    """Also capture tables and indexes."""
-    include_secrets: bool = False
-    """Keep passwords in configuration files and statements. TLS keys are never captured."""
-    kernel_log: bool = True
-    """Capture the end of the kernel log, if it is readable."""
-    retention_count: int = Field(10, ge=1, le=10_000)
-    """Number of captures to keep on this node."""
-    retention_bytes: int = Field(16 * 1024**3, ge=0)
-    """Total size of the captures to keep. The newest one is always kept."""
-    recipients: tuple[str, ...] = ()
-    """age public keys (`age1…`) to which captures, and the WAL and rows of lost transactions, are encrypted."""
-    upload_url: str | None = Field(None, pattern=UPLOAD_URL_PATTERN)
-    """Upload destination: `ssh://USER@HOST[:PORT]/DIRECTORY` or `s3://BUCKET[/PREFIX]`. The rejoin waits for the upload
-    as for the capture."""
-    ssh_key_file: Path | None = None
-    """Private key for ssh. Default: that of the agent's user."""
-    ssh_options: tuple[str, ...] = ()
-    """Additional ssh_config options, such as `UserKnownHostsFile=/etc/holdfast/known_hosts`."""
-    s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
-    """S3 endpoint, such as https://s3.eu-central-1.amazonaws.com."""
-    s3_region: str = Field("us-east-1", min_length=1)
-    """Region for which requests are signed."""
-    s3_key_file: Path | None = None
-    """File with the access key ID and the secret key, separated by white space."""
-    s3_ca_file: Path | None = None
-    """CA certificate for an https endpoint."""
-    snapshot_command: tuple[str, ...] = ()
-    """Command that takes a volume snapshot before crash recovery of a primary, a rewind or a clone."""
-    snapshot_timeout_s: float = Field(60.0, gt=0, le=3600)
-    """Time after which the command and its children are killed."""
-
-    @field_validator("recipients")
-    @classmethod
-    def _validate_public_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
-        for key in value:
-            if not key.startswith("age1"):
-                value_text = "a private key" if key.startswith("AGE-SECRET-KEY") else "the value"
-                raise ValueError(f"{value_text} is not an age public key, which begins with age1: see `age-keygen -y`")
-        return value
-
-
-class RepositorySettings(Section):
-    """The location, key and credentials of one backup repository."""
-
-    repository: str | None = None
-    """An absolute path that all nodes share, such as an NFS mount, or `s3://BUCKET/PREFIX`, `gcs://BUCKET/PREFIX`,
-    `azure://CONTAINER/PREFIX` or `sftp://HOST/PATH`. Default: none."""
-    options_file: Path | None = None
-    """File with pgBackRest's options for storage, compression and the network, as lines of `NAME=VALUE`."""
-    key_file: Path | None = None
-    """File with the passphrase that encrypts the repository. Keep a copy outside the cluster."""
-    key_command: tuple[str, ...] = ()
-    """Command that prints the passphrase, such as the client of a key service; an alternative to `key_file`."""
-    s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
-    """S3 endpoint, such as https://s3.eu-central-1.amazonaws.com."""
-    s3_region: str = Field("us-east-1", min_length=1)
-    """Region for which requests are signed."""
-    s3_key_file: Path | None = None
-    """File with the access key ID and the secret key, separated by white space. Default: the instance's role."""
-    s3_ca_file: Path | None = None
-    """CA certificate for an https endpoint."""
-
-    @property
-    def is_s3(self) -> bool:
-        return (self.repository or "").startswith("s3://")
-
-    @property
-    def is_remote(self) -> bool:
-        """True if the repository is not a directory."""
-        return not (self.repository or "/").startswith("/")
-
-    @property
-    def uses_http(self) -> bool:
-        """True if the repository is reached without TLS."""
-        return self.is_s3 and str(self.s3_endpoint).startswith("http:")
-
-    def _check_location(self, name: str) -> None:
-        if self.repository is not None and not re.fullmatch(
-            r"/.+|(s3|gcs|azure|sftp)://[^/@:]+(/.*)?", self.repository
-        ):
-            raise ValueError(
-                f"{name} {self.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX, "
-                "or a URL that begins with gcs://, azure:// or sftp://"
-            )
-        if self.is_s3 and self.s3_endpoint is None:
-            raise ValueError(f"an s3:// {name} requires s3_endpoint")
-
-    @model_validator(mode="after")
-    def _validate_repository(self) -> Self:
-        self._check_location("repository")
-        if self.key_file is not None and self.key_command:
-            raise ValueError("key_file and key_command exclude each other: remove one of them")
-        return self
-
-
-class BackupSettings(RepositorySettings):
-    """``[backup]``: the repository for backups and archived WAL. Use the same repository and key on every node."""
-
-    second: RepositorySettings = RepositorySettings()
-    """An independent second repository, with its own `repository`, `options_file`, `key_*` and `s3_*` settings."""
-    peer_repository: str | None = None
-    """The other region's repository, or a replica of it, with the same key and credentials. Default: `repository`."""
-    peer_s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
-    """S3 endpoint of `peer_repository`. Default: `s3_endpoint`."""
-    peer_s3_region: str | None = Field(None, min_length=1)
-    """Region for which requests to `peer_repository` are signed. Default: `s3_region`."""
-    processes: int = Field(2, ge=1, le=64)
-    """Number of files that are compressed and transferred in parallel."""
-    verification_queries: dict[str, tuple[str, ...]] = Field({})
-    """Queries, by database, that must return true in a test restore. They can read all data."""
-    scheduled: bool = True
-    """Run the backups, test restores and expiry that the policy schedules. If false, jobs run only on request."""
-    delayed_standby_s: int = Field(0, ge=0, le=24 * 86400)
-    """Delay of an additional, private standby on this node, which speeds up `holdfast restore rescue`. 0 removes it."""
-
-    def select(self, number: int) -> Self:
-        """Return the settings with repository ``number``, 1 or 2, in the place of the first."""
-        return self if number == 1 else self.model_copy(update=dict(self.second))
-
-    @property
-    def peer(self) -> Self:
-        """The settings with which the relay reads the other region's archive."""
-        names = "repository", "s3_endpoint", "s3_region"
-        return self.model_copy(update={name: getattr(self, f"peer_{name}") or getattr(self, name) for name in names})
-
-    @model_validator(mode="after")
-    def _validate_other_repositories(self) -> Self:
-        self.peer._check_location("peer_repository")
-        second = self.second
-        if second == RepositorySettings():
-            return self
-        if self.repository is None or second.repository is None:
-            raise ValueError("[backup.second] requires `repository` in both sections: put a single one in [backup]")
-        if Path(second.repository) == Path(self.repository) and second.s3_endpoint == self.s3_endpoint:
-            raise ValueError("second.repository equals repository: name another location")
-        if (self.key_file or self.key_command) and not (second.key_file or second.key_command):
-            raise ValueError("only the first repository would be encrypted: set second.key_file or second.key_command")
-        return self
-
-
 class WebhookSettings(Section):
     """Receiver of role change notifications."""
 
@@ -541,7 +389,8 @@ class HookSettings(Section):
     """Mount points that holdfast-helper.service is asked to grow when they are 80 % full."""
 
 
-class NodeSettings(ProcessSettings):
+@add_sections
+class NodeSettings(ProcessSettings, Extensible):
     """Configuration of ``holdfast run agent``."""
 
     cluster: ClusterSettings = ClusterSettings()
@@ -553,8 +402,6 @@ class NodeSettings(ProcessSettings):
     fencing: FencingSettings = FencingSettings()
     isolation: IsolationSettings = IsolationSettings()
     hooks: HookSettings = HookSettings()
-    capture: CaptureSettings = CaptureSettings()
-    backup: BackupSettings = BackupSettings()
     thresholds: Thresholds = Thresholds()
     timeouts: Timeouts = Timeouts()
 
@@ -762,19 +609,6 @@ class ProxySettings(ProcessSettings):
     timeouts: Timeouts = Timeouts()
 
 
-class VipSettings(Section):
-    """Configuration of ``holdfast run vip``. The file that ``holdfast init`` writes explains it."""
-
-    address: IPv4Address = Field(strict=False)
-    rank: int = Field(ge=0)
-    ca_file: Path
-    proxy_ports: tuple[Port, ...]
-    proxy_url: str
-    agent_url: str | None = None
-    peer_urls: tuple[str, ...]
-    hook: Path | None = None
-
-
 class ClientApiSettings(SecuredSection):
     """``[api]``: access to the agents."""
 
@@ -804,7 +638,13 @@ class ClientSettings(ProcessSettings):
 
 
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
-_FILE_MODELS = (NodeSettings, WitnessSettings, ProxySettings, VipSettings, ClientSettings)
+FILE_MODELS = (
+    NodeSettings,
+    WitnessSettings,
+    ProxySettings,
+    ClientSettings,
+    *(model for own in list_feature_settings() for model in own.files),
+)
 
 
 def parse_settings(
@@ -816,7 +656,7 @@ def parse_settings(
     """
     try:
         document = tomllib.loads(text)
-        variables = apply_overrides(document, model, environment or {}, _FILE_MODELS)
+        variables = apply_overrides(document, model, environment or {}, FILE_MODELS)
         settings = model.model_validate(document)
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{origin}: not valid TOML: {error}") from error

@@ -16,6 +16,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup import archive_rules as rules
 from holdfast.features.backup.repository import CommittedHistory, Repository
 from holdfast.features.backup.segments import LocalWal, SegmentFetcher, holds_segment
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.archive_slots import SESSION
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
@@ -66,8 +67,8 @@ class ArchiveWriter:
         self._fetcher = fetcher
         self._spool_dir = spool_dir
         self._timeouts = agent.settings.timeouts
-        self._batch_segments = agent.settings.backup.processes * _SEGMENTS_PER_PROCESS
-        self._parallel = asyncio.Semaphore(agent.settings.backup.processes)
+        self._batch_segments = agent.settings.get(BackupSettings).processes * _SEGMENTS_PER_PROCESS
+        self._parallel = asyncio.Semaphore(agent.settings.get(BackupSettings).processes)
         self._clock = rules.CommitClock()
         self._started_ms = monotonic_ms()
         self._quorum_lsn = 0
@@ -145,7 +146,7 @@ class ArchiveWriter:
                 f"the repository is at timeline {newest}, but this node is the primary of epoch {epoch}. "
                 "Unless it is being replaced, check whether a copy of this cluster uses the same repository"
             )
-        await self.repository.record_second(self._agent.settings.backup.second.repository is not None)
+        await self.repository.record_second(self._agent.settings.get(BackupSettings).second.repository is not None)
         path = wal.directory / format_history_name(epoch)
         text = await run_on_disk_thread(path.read_text) if epoch > 1 else ""
         await self.repository.write_history(CommittedHistory(epoch, text, newest if is_relay else 0))

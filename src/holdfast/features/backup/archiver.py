@@ -38,6 +38,7 @@ from holdfast.features.backup.repository import (
 )
 from holdfast.features.backup.rules import qualify_findings
 from holdfast.features.backup.segments import LocalWal, SegmentFetcher
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import BackupSource, ClusterIdentity, RepositoryRecord
 from holdfast.ha.observation import Observation
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot
@@ -113,7 +114,7 @@ class Archiver:
         self._instance = instance
         self._nodes = nodes
         self._report_findings = report_findings
-        self._settings = agent.settings.backup.select(self.number)
+        self._settings = agent.settings.get(BackupSettings).select(self.number)
         self._timeouts = agent.settings.timeouts
         self._interval_s = 2 * self._timeouts.heartbeat_interval_ms / 1000
         self._fetcher = SegmentFetcher(agent.settings, tokens, self._list_peer_urls)

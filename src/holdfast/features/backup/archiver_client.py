@@ -14,6 +14,7 @@ from holdfast.core.model.retention import RetentionSetting
 from holdfast.features.backup.archiver import ArchiverView
 from holdfast.features.backup.catalog import choose_version
 from holdfast.features.backup.repository import Repository, list_clusters, open_repository
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import ClusterIdentity, RepositoryRecord
 
 
@@ -106,18 +107,18 @@ class ArchiverClient:
         view = self._get_view()
         if not view.cluster_id:
             raise BackupError(f"{settings.node.name} has not joined a cluster yet: check `holdfast status`")
-        selected = settings.backup.select(self.number)
+        selected = settings.get(BackupSettings).select(self.number)
         return await open_repository(selected, settings.cluster.name, view.cluster_id, view.work_dir, view.major)
 
     async def list_versions(self) -> list[RepositoryRecord]:
         """Return the cluster's parts of the repository, from the oldest version of PostgreSQL to the newest."""
         cluster_id = self._get_view().cluster_id
-        records = await list_clusters(self._settings.backup.select(self.number), cluster_id)
+        records = await list_clusters(self._settings.get(BackupSettings).select(self.number), cluster_id)
         return sorted((r for r in records if r.cluster.base_id == cluster_id), key=lambda record: record.cluster.major)
 
     async def open_version(self, cluster: ClusterIdentity) -> Repository:
         """Open one of the parts that `list_versions` returns."""
-        selected = self._settings.backup.select(self.number)
+        selected = self._settings.get(BackupSettings).select(self.number)
         return await open_repository(selected, cluster.name, cluster.cluster_id, self._get_view().work_dir)
 
     async def open_for(self, time_ms: float | None, label: str | None) -> Repository:
@@ -127,5 +128,5 @@ class ArchiverClient:
         versions = await self.list_versions()
         if not versions:
             return await self.open_repository()
-        selected = self._settings.backup.select(self.number)
+        selected = self._settings.get(BackupSettings).select(self.number)
         return await self.open_version(await choose_version(selected, versions, time_ms, label))

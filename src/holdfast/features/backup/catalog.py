@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.features.backup.archived_wal import read_archive
 from holdfast.features.backup.configuration import expire_configuration
 from holdfast.features.backup.logical import list_dump_labels, remove_dumps
 from holdfast.features.backup.planning import Archive, find_recoverable_windows, format_time
 from holdfast.features.backup.repository import Repository, list_clusters, open_repository
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
 from holdfast.features.backup.summary import BackupListing, ExpiryPlan, ListedBackup, WindowBounds
 from holdfast.features.backup.types import DUMP_LABEL_SUFFIX, ClusterIdentity, RepositoryRecord, find_damaged

@@ -23,6 +23,7 @@ from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 from holdfast.features.backup.archiver_client import ArchiverClient
 from holdfast.features.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.operator_files import has_access
@@ -63,7 +64,7 @@ class ConfigurationRecorder:
         self._pending: deque[tuple[ConfigurationVersion, StoredConfiguration]] = deque(maxlen=_MAX_PENDING)
 
     async def run(self) -> None:
-        if self._agent.settings.backup.select(self._archiver.number).repository is None:
+        if self._agent.settings.get(BackupSettings).select(self._archiver.number).repository is None:
             return
         async with asyncio.TaskGroup() as group:
             # Separately, so that a change gets its own position while the repository hangs.

@@ -27,6 +27,7 @@ from holdfast.features.backup.archiver import ArchivingAgent, empty_directory
 from holdfast.features.backup.planning import Archive
 from holdfast.features.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.features.backup.segments import holds_segment, install_segment
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, poll_server
 from holdfast.postgres.wal.timelines import find_timeline_at, install_history, read_newest_history
@@ -51,8 +52,8 @@ class ArchiveFallback:
         self._agent = agent
         self._instance = instance
         self._timeouts = agent.settings.timeouts
-        self._settings = agent.settings.backup.peer
-        self._second = agent.settings.backup.select(2)
+        self._settings = agent.settings.get(BackupSettings).peer
+        self._second = agent.settings.get(BackupSettings).select(2)
         self._work_dir = instance.state_dir.absolute() / "archive-fallback"
         self._repositories: dict[int, Repository] = {}
         self._failures: dict[int, str] = {}

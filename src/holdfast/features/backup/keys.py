@@ -13,8 +13,8 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.programs import run_executable
 from holdfast.system.commands import get_operator_environment
 from holdfast.system.files import read_secret

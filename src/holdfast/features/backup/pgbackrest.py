@@ -12,12 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, RepositoryDamageError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.session_options import build_options
 from holdfast.features.backup.engines.options import build_storage_options, build_variables, extract_error
 from holdfast.features.backup.engines.programs import find_program
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore
 from holdfast.features.backup.types import BackupKind, BackupRecord, BackupSource
 from holdfast.postgres.programs import ProgramResult, run_executable

@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.features.backup.keys import read_passphrase
 from holdfast.features.backup.pgbackrest import PgBackRest
 from holdfast.features.backup.planning import Archive
 from holdfast.features.backup.repository import CommittedHistory, Repository, prepare_engine
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
 from holdfast.features.backup.types import BackupRecord, ClusterIdentity, RepositoryRecord, VerificationRecord
 from holdfast.postgres.wal.timelines import format_history_name, parse_segment_number

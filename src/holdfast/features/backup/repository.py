@@ -30,7 +30,6 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import PIN_REMOVAL_TIMEOUT_S
 from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.errors import (
@@ -46,6 +45,7 @@ from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 from holdfast.features.backup.engines.programs import find_pgbackrest_problem
 from holdfast.features.backup.keys import generate_wrapped_key, read_passphrase, unwrap_key
 from holdfast.features.backup.pgbackrest import PgBackRest
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore, open_store
 from holdfast.features.backup.types import (
     REPOSITORY_FORMAT,

@@ -44,6 +44,7 @@ from holdfast.features.backup.jobs import JobRunner
 from holdfast.features.backup.metrics import BACKUP_METRICS
 from holdfast.features.backup.recovery import find_programs, remove_leftovers
 from holdfast.features.backup.repository import NewVersionError, Repository
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.summary import Attempts, BackupListing, BackupSummary, EarlierVersion, ExpiryPlan
 from holdfast.features.backup.types import (
     NOT_CONFIGURED,
@@ -97,7 +98,7 @@ class BackupService:
         self._report_findings: Callable[[list[Finding]], None] = lambda findings: report_findings(
             rules.qualify_findings(findings, self._number)
         )
-        self._settings = agent.settings.backup.select(self._number)
+        self._settings = agent.settings.get(BackupSettings).select(self._number)
         self._key = DcsKeys(agent.settings.cluster.name).repository_summary(self._number)
         prefix = "" if self._number == 1 else "second-"
         self._scratch_dir = instance.salvage_dir.with_name(f"{prefix}test-restore-{instance.node}")

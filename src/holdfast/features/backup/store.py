@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.features.backup.engines.options import build_storage_options, build_variables, extract_error
 from holdfast.features.backup.engines.programs import find_program
 from holdfast.features.backup.keys import DataKey, DecryptionError
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.environment import build_environment
 from holdfast.system import linux
 from holdfast.system.disk import run_on_disk_thread

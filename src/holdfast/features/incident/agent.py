@@ -10,13 +10,14 @@ from holdfast.features.incident.capture.manager import CaptureCollector
 from holdfast.features.incident.capture.scheduler import CaptureManager
 from holdfast.features.incident.lost import service as lost
 from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.storage.encryption import Encryptor
 
 
 def install(node: NodeAssembly) -> None:
     """Raise `ConfigurationError` if ``[capture]`` is invalid."""
     instance = node.instance
-    settings = node.agent.settings.capture
+    settings = node.agent.settings.get(CaptureSettings)
     collector = CaptureCollector(instance, settings)
     node.hooks.capture = CaptureManager(node.agent, collector)
     node.hooks.capture.directory = collector.directory.absolute()

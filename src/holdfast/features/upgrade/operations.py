@@ -26,6 +26,7 @@ from holdfast.core.model.errors import BackupError, ConfigurationError, Holdfast
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.pgwire.scram import ITERATIONS, derive_keys
 from holdfast.features.backup.operations import create_backup
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import BackupKind
 from holdfast.features.cdc.operations import read_slots
 from holdfast.features.upgrade import preflight, replication, rules
@@ -369,7 +370,7 @@ class _TargetBuilder:
             await target.discover()
 
     async def back_up(self) -> None:
-        if self._host.node.settings.backup.repository is None:
+        if self._host.node.settings.get(BackupSettings).repository is None:
             return
         try:
             await create_backup(self._target, BackupKind.FULL, (), lambda phase, fraction: None)

@@ -16,7 +16,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.features.backup.pgbackrest import PgBackRest
 from holdfast.features.backup.repository import (
@@ -26,6 +25,7 @@ from holdfast.features.backup.repository import (
     list_clusters,
     open_repository,
 )
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore, open_store
 from holdfast.features.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.postgres.wal.timelines import format_segment_name

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.features.backup.agent import set_dumping
 from holdfast.features.backup.keys import generate_wrapped_key, unwrap_key
 from holdfast.features.backup.logical import dump_databases, fetch_dumps, send_feedback, verify_dumps
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore, open_store
 from holdfast.features.backup.types import UNLOGGED_ON_STANDBY
 from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint

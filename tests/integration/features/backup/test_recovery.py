@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_INTERRUPTED
-from holdfast.core.config.settings import CaptureSettings
 from holdfast.core.model.capture import CaptureRequest, CaptureTrigger
 from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import Lsn
@@ -28,6 +27,7 @@ from holdfast.features.backup.verification import verify_backup
 from holdfast.features.incident.capture.inventory import CaptureWalRange
 from holdfast.features.incident.capture.repository import verify_capture
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.files import make_directory
 from holdfast_lab.drill.hosts import probes
 from tests.support.backup.plain import list_files

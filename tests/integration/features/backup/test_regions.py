@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, Region
@@ -21,6 +20,7 @@ from holdfast.core.model.server_view import ServerStatus, Upstream
 from holdfast.features.backup.archived_wal import read_archive
 from holdfast.features.backup.fallback import ArchiveFallback
 from holdfast.features.backup.planning import RestoreTarget, find_recoverable_windows
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import BackupKind
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT
@@ -45,7 +45,7 @@ class RelayAgent:
         self._server, self.epoch, self.event_log = server, 1, self
         backup = BackupSettings(peer_repository=str(lab.root / "repository"))
         timeouts = Timeouts().model_copy(update={"heartbeat_interval_ms": 100, "archive_stall_timeout_ms": 60_000})
-        self.settings = SimpleNamespace(backup=backup, timeouts=timeouts)
+        self.settings = SimpleNamespace(get=lambda _: backup, timeouts=timeouts)
         self.observation: object = None
         self.events: list[str] = []
         agent: Any = self

@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
-from holdfast.core.config.settings import CaptureSettings
 from holdfast.core.model.capture import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState, CaptureTrigger
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture.repository import FILES_DIR, MANIFEST_FILE, read_capture, verify_capture
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.storage.s3 import PART_BYTES, S3Bucket, S3Credentials
 from holdfast_lab.sandbox.prerequisites import find_server_user
 from tests.support.agent.object_storage import KEY, FakeStorage, build_authorization_header, storage

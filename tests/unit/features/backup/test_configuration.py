@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import RepositoryDamageError
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.features.backup import configuration
@@ -18,6 +17,7 @@ from holdfast.features.backup.planning import Archive, RestorePlan, RestoreTarge
 from holdfast.features.backup.portable_settings import find_rejected
 from holdfast.features.backup.repository import CommittedHistory, Repository
 from holdfast.features.backup.restored_configuration import ConfigurationInstaller, adapt_policy
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
 from holdfast.features.backup.types import BackupKind, BackupRecord
 from holdfast.postgres.config_files import ConfigReader, ServerFiles

@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.core.config.settings import BackupSettings, RepositorySettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, ArchiveState, FallbackState
 from holdfast.core.model.errors import BackupError
@@ -19,6 +18,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup import fallback
 from holdfast.features.backup.planning import Archive
 from holdfast.features.backup.repository import CommittedHistory
+from holdfast.features.backup.settings import BackupSettings, RepositorySettings
 from holdfast.postgres.wal.timelines import format_segment_name
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.ha.builders import N1, report, standby
@@ -81,7 +81,9 @@ class Relay:
 
         self._monkeypatch.setattr(fallback, "open_repository", open_repository)
         backup = BackupSettings(repository="/first", second=RepositorySettings(repository=second and "/second"))
-        agent = Mock(observation=relay(server=standby(1, 100)), settings=Mock(backup=backup, timeouts=Timeouts()))
+        agent = Mock(
+            observation=relay(server=standby(1, 100)), settings=Mock(get=lambda _: backup, timeouts=Timeouts())
+        )
         instance = Mock(state_dir=self._directory, layout=Mock(wal_dir=self._directory))
         service: Any = fallback.ArchiveFallback(agent, instance)
         service._find_next_segment = AsyncMock(side_effect=lambda _: len(self.replayed))

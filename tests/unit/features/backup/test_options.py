@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.config.settings import BackupSettings, RepositorySettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.backup.engines.options import build_storage_options, build_variables
+from holdfast.features.backup.settings import BackupSettings, RepositorySettings
 
 
 def test_s3_without_a_key_uses_the_role_of_the_instance() -> None:

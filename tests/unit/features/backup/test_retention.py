@@ -10,7 +10,6 @@ from unittest.mock import AsyncMock, Mock, PropertyMock, patch
 import pytest
 
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.retention import RetentionSetting
 from holdfast.dcs.interface import DcsEntry
 from holdfast.features.backup import catalog
@@ -19,6 +18,7 @@ from holdfast.features.backup.planning import Archive
 from holdfast.features.backup.repository import CommittedHistory, Repository
 from holdfast.features.backup.rules import DAY_MS
 from holdfast.features.backup.service import BackupService
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
 from holdfast.features.backup.summary import ExpiryPlan
 from holdfast.system.tasks import cancel_and_wait

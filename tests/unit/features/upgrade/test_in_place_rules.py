@@ -8,10 +8,10 @@ from click.testing import CliRunner
 
 from holdfast import __version__
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.node_report import HealthState, NodeReport
 from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.upgrade.commands.upgrade import major
 from holdfast.features.upgrade.in_place.rules import find_interruption, list_blockers
 from holdfast.features.upgrade.local.checks import check_programs

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.cluster.status import read_status
-from holdfast.core.config.settings import BackupSettings
 from holdfast.features.backup.archived_wal import read_archive
 from holdfast.features.backup.repository import list_clusters, open_repository
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore, open_store
 from holdfast.features.migrate.types import MigrationState
 from holdfast_lab.drill.backup.context import BackupDrill, BackupDrillContext

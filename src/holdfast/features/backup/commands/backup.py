@@ -242,6 +242,7 @@ def _use_repository(
     cluster_id: str | None, repo: int, operation: Callable[[Repository], Awaitable[T]], label: str | None = None
 ) -> T:
     from holdfast.features.backup.catalog import open_cluster
+    from holdfast.features.backup.settings import BackupSettings
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
@@ -250,7 +251,8 @@ def _use_repository(
         raise ConfigurationError("the selected file does not describe the repository: use an agent's file as --config")
 
     async def run() -> T:
-        async with open_cluster(settings.backup.select(repo), settings.cluster.name, cluster_id, label) as repository:
+        selected = settings.get(BackupSettings).select(repo)
+        async with open_cluster(selected, settings.cluster.name, cluster_id, label) as repository:
             return await operation(repository)
 
     return run_async(run())

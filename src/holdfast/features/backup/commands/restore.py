@@ -37,11 +37,11 @@ from holdfast.system.account import refuse_root, require_unprivileged, resolve_o
 from holdfast.system.file_status import is_regular_file
 
 if TYPE_CHECKING:
-    from holdfast.core.config.settings import BackupSettings
     from holdfast.features.backup.archived_wal import StageCallback
     from holdfast.features.backup.planning import RestoreTarget
     from holdfast.features.backup.repository import Repository
     from holdfast.features.backup.restore import RestoreReport
+    from holdfast.features.backup.settings import BackupSettings
     from holdfast.postgres.installation import Installation
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -248,7 +248,8 @@ def read_backup_settings(
     """Return the repository that ``--from``, ``--config``, ``--key-file`` and ``--repo`` describe."""
     from pydantic import ValidationError, create_model
 
-    from holdfast.core.config.settings import BackupSettings, RepositorySettings, parse_settings
+    from holdfast.core.config.settings import parse_settings
+    from holdfast.features.backup.settings import BackupSettings, RepositorySettings
 
     def read_section(path: Path, environment: Mapping[str, str] | None = None) -> BackupSettings:
         refuse_root(path)  # the section can name a command
@@ -266,7 +267,7 @@ def read_backup_settings(
         settings = read_section(path)
     elif (local := load_local_clusters()).has_cluster(path):
         refuse_root(path)
-        settings = local.read_first_node(path).backup
+        settings = local.read_first_node(path).get(BackupSettings)
     else:
         location = str(path)
     settings = settings.select(repo)

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from holdfast.core.config.settings import RepositorySettings
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.backup.settings import RepositorySettings
 from holdfast.system.commands import get_operator_environment
 from holdfast.system.storage.s3 import S3Credentials
 

@@ -45,6 +45,7 @@ from holdfast.features.backup.rescue.types import (
     RescueResult,
     RescueSubject,
 )
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import JobAccess, JobProgress
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.instance import Instance
@@ -79,7 +80,7 @@ class RescueService:
         )
         delayed_space = replace(self._workspace, directory=root / f"delayed-{instance.node}")
         self._delayed = DelayedStandby(
-            settings.backup.delayed_standby_s,
+            settings.get(BackupSettings).delayed_standby_s,
             delayed_space,
             instance.layout.socket_dir / "delayed",
             archiver,

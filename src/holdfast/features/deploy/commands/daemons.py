@@ -24,7 +24,8 @@ def vip(config: Path, check: bool) -> None:
 
     On SIGTERM, it releases the address, which ends the connections to it.
     """
-    from holdfast.core.config.settings import VipSettings, parse_settings
+    from holdfast.core.config.settings import parse_settings
+    from holdfast.features.deploy.settings import VipSettings
 
     if not check:  # install.sh checks the operator's copy
         refuse_root(config)

@@ -117,6 +117,7 @@ def bootstrap(ctx: click.Context) -> None:
     from holdfast.core.config.settings import NodeSettings, parse_settings
     from holdfast.core.config.toml_writer import to_toml
     from holdfast.features.backup.commands.restore import restore
+    from holdfast.features.backup.settings import BackupSettings
     from holdfast.features.deploy.kubernetes.pods import CONFIG_DIRECTORY, may_create_database, read_release
     from holdfast.features.deploy.kubernetes.rules import plan_restore_source
     from holdfast.system.files import make_directory, write_durably
@@ -130,7 +131,7 @@ def bootstrap(ctx: click.Context) -> None:
     release = read_release()
     if release.restore_source:
         source = _OWN_SETTINGS.with_name("restore.toml")
-        restoring = settings.model_copy(update={"backup": plan_restore_source(release, settings.backup)})
+        restoring = settings.model_copy(update={"backup": plan_restore_source(release, settings.get(BackupSettings))})
         write_durably(source, to_toml(restoring, "The source of the restore"), None)
         _invoke(ctx, restore, "--in-pod", f"--config={path}", f"--from={source}", *release.restore_options)
     else:

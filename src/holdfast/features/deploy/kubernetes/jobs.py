@@ -25,6 +25,7 @@ from holdfast.core.config.settings import NodeSettings, ProxySettings, parse_set
 from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.apply.parsing import parse_declaration
 from holdfast.features.deploy.kubernetes.api_server import ApiServer, Object
 from holdfast.features.deploy.kubernetes.credentials import SECRET_NAMES, Secrets, plan_secrets
@@ -47,7 +48,7 @@ def check_values(release: Release, files: Mapping[str, str]) -> None:
     """Check the declaration and the configuration ``files``, by name. Raises `ConfigurationError`."""
     agent = parse_settings(files["agent.toml"], NodeSettings, "db.settings")
     if release.restore_source:
-        plan_restore_source(release, agent.backup)
+        plan_restore_source(release, agent.get(BackupSettings))
     parse_settings(files["proxy.toml"], ProxySettings, "proxy.settings")
     parse_declaration(json.dumps(release.declaration), Path("values.json"))
 

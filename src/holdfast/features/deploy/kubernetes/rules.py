@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 from pydantic import ValidationError
 
-from holdfast.core.config.settings import BackupSettings, RepositorySettings
 from holdfast.core.config.validation import format_validation_error
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.backup.settings import BackupSettings, RepositorySettings
 from holdfast.features.deploy.kubernetes.types import Pod, Release, ReleaseState
 
 _BACKUP_SECRET_FILES = ("/etc/holdfast/backup-key", "/etc/holdfast/backup-s3-key")

@@ -16,7 +16,6 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast import __version__
-from holdfast.core.config.settings import CaptureSettings
 from holdfast.core.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger
 from holdfast.core.model.cluster_state import NO_INCARNATION
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
@@ -31,6 +30,7 @@ from holdfast.features.incident.capture.worker import (
     ProgressCallback,
     compute_directory_identity,
 )
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.control_file import ControlFile, read_control

@@ -18,6 +18,7 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError,
 from holdfast.features.incident.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.features.incident.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.ha.observation import Observation
 from holdfast.postgres.volumes import is_empty
 from holdfast.system import schedule
@@ -50,7 +51,7 @@ class CaptureManager(CaptureHooks):
         self._collector = collector
         self._event_log = agent.event_log
         self._services = agent.services
-        self._uploader = create_uploader(settings.capture, settings.node.state_dir, settings.node.name)
+        self._uploader = create_uploader(settings.get(CaptureSettings), settings.node.state_dir, settings.node.name)
         self._upload_task: asyncio.Task[bool] | None = None
         self._next_upload_ms = 0
         self._finished = False
@@ -76,7 +77,7 @@ class CaptureManager(CaptureHooks):
 
     def is_snapshot_due(self, o: Observation) -> bool:
         """Return True if ``capture.snapshot_command`` has yet to be started for this state of the data directory."""
-        is_enabled = bool(self._settings.capture.snapshot_command) and o.policy.capture_timeout_s > 0
+        is_enabled = bool(self._settings.get(CaptureSettings).snapshot_command) and o.policy.capture_timeout_s > 0
         return is_enabled and self._snapshot_task is None and o.cluster_state is not None
 
     def start_snapshot(self, o: Observation, rule: str) -> None:
@@ -236,7 +237,7 @@ class CaptureManager(CaptureHooks):
             self._upload_task = asyncio.create_task(self._services.run_once(upload, "capture upload"))
 
     async def _take_volume_snapshot(self, o: Observation, rule: str) -> None:
-        settings = self._settings.capture
+        settings = self._settings.get(CaptureSettings)
         data_dir = self._settings.postgres.data_dir
         with contextlib.suppress(OSError):  # an unreadable directory is still worth a snapshot
             if await asyncio.to_thread(is_empty, data_dir):

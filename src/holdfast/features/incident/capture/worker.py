@@ -19,7 +19,6 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.core.config.settings import CaptureSettings
 from holdfast.core.model.capture import (
     CapturedFile,
     CaptureFileKind,
@@ -34,6 +33,7 @@ from holdfast.core.model.capture import (
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.incident.capture import file_copy, repository, rules
 from holdfast.features.incident.capture.inventory import CaptureSource, CaptureWalRange, collect_sources
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout, get_free_bytes
 from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import make_directory, supports_reflink, write_durably

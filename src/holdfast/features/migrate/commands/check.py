@@ -9,11 +9,11 @@ from pathlib import Path
 from holdfast.api.client import ClusterClient
 from holdfast.cli.cluster_lookup import read_node_settings
 from holdfast.cli.output import format_timestamp
-from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.formatting import format_bytes, format_duration, pluralize
 from holdfast.features.backup.catalog import open_cluster
 from holdfast.features.backup.commands.restore import make_scratch_dir, read_backup_settings, show_progress
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
 from holdfast.features.migrate.check.types import CheckReport, QueryChange, Rehearsal
 from holdfast.features.migrate.statements import abbreviate
@@ -29,9 +29,8 @@ class Rehearser:
 
     def __init__(self, source: str | None, key_file: Path | None, work_dir: Path | None, *, as_json: bool) -> None:
         node = read_node_settings() if source is None else None
-        self._settings = (
-            read_backup_settings(source, None, None) if source else node.backup if node else BackupSettings()
-        )
+        configured = node.get(BackupSettings) if node else BackupSettings()
+        self._settings = read_backup_settings(source, None, None) if source else configured
         if self._settings.repository is None:
             raise ConfigurationError("--rehearse needs a backup repository: use --from, or an agent's file as --config")
         if node is not None and is_directory(node.node.state_dir):

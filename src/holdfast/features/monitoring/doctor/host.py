@@ -15,6 +15,8 @@ from holdfast import __version__
 from holdfast.core.config.settings import NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.features.backup.engines.programs import find_pgbackrest_advice, find_pgbackrest_problem
+from holdfast.features.backup.settings import BackupSettings
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.features.monitoring.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.postgres.installation import PRIVATE_DIR, choose_installation, ensure_readable
 from holdfast.postgres.process import PidFile
@@ -33,18 +35,21 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
     started_at_s = time.time()
     postgres = None
     disks = dict[object, DiskFacts]()
+    backup = BackupSettings()
     if isinstance(settings, NodeSettings):
+        backup = settings.get(BackupSettings)
         postgres = _inspect_postgres(settings.postgres, settings.node.state_dir / PRIVATE_DIR)
         data_dir = settings.postgres.data_dir
         if (pid_file := PidFile.read(data_dir)) is not None:
             postgres = replace(postgres, has_control_group=has_server_subgroup(pid_file.pid))
-        if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
+        if backup.repository is not None and backup.scheduled and postgres.version is not None:
             major = postgres.version[0]
-            uses_http = settings.backup.uses_http or settings.backup.second.uses_http
-            has_second = settings.backup.second.repository is not None
+            uses_http = backup.uses_http or backup.second.uses_http
+            has_second = backup.second.repository is not None
             problem = find_pgbackrest_problem(major, uses_http=uses_http, has_second=has_second)
             postgres = replace(postgres, backup_problem=problem or "", backup_advice=find_pgbackrest_advice(major))
-        for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, settings.capture.directory)):
+        captures_dir = settings.get(CaptureSettings).directory
+        for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, captures_dir)):
             disks.setdefault(*_inspect_disk(path))
     certificate = None if settings.tls is None else inspect_certificate(settings.tls, settings.api.host)
     overcommit_mode = _read_integer(Path("/proc/sys/vm/overcommit_memory"))
@@ -58,8 +63,8 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         disks=tuple(disks.values()),
         disk_limits_bytes=(settings.thresholds.disk_full_bytes, settings.thresholds.disk_low_bytes),
         certificate=certificate,
-        backup_repository=settings.backup.repository if isinstance(settings, NodeSettings) else None,
-        second_repository=settings.backup.second.repository if isinstance(settings, NodeSettings) else None,
+        backup_repository=backup.repository,
+        second_repository=backup.second.repository if isinstance(settings, NodeSettings) else None,
     )
 
 

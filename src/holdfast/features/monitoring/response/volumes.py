@@ -17,6 +17,7 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.features.monitoring.response.disk_rules import needs_growth
 from holdfast.postgres import snapshots
 from holdfast.system import helper_client, schedule
@@ -42,7 +43,7 @@ def check_hooks(settings: NodeSettings) -> list[Finding]:
             problems["volume_not_grown"] = f"{mount_point} cannot grow: {error}"
         except PermissionError:
             continue  # only the service can examine it
-    if settings.capture.snapshot_command[-2:] == ("run", "btrfs-snapshot"):
+    if settings.get(CaptureSettings).snapshot_command[-2:] == ("run", "btrfs-snapshot"):
         try:
             snapshots.find_subvolume(settings.postgres.data_dir.resolve(), lists_tables=False)
         except HostEnvironmentError as error:
@@ -70,7 +71,9 @@ class VolumeMaintenance:
 
     async def _watch_hooks(self) -> None:
         settings = self._agent.settings
-        if not (settings.hooks.grow_volumes or settings.isolation.nftables or settings.capture.snapshot_command):
+        if not (
+            settings.hooks.grow_volumes or settings.isolation.nftables or settings.get(CaptureSettings).snapshot_command
+        ):
             return
         async for _ in schedule.every(Timeouts.volume_retry_interval_ms / 1000):
             try:
@@ -122,7 +125,7 @@ class VolumeMaintenance:
                     del self.findings[removed]
                 if found:
                     await self._remove_expired(found)
-                elif not settings.capture.snapshot_command:
+                elif not settings.get(CaptureSettings).snapshot_command:
                     return
             except OSError as error:  # the health checks report a failing volume
                 log.debug("snapshots.unreadable", error=str(error))

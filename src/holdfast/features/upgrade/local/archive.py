@@ -12,6 +12,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup import archive_rules
 from holdfast.features.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.features.backup.segments import LocalWal, holds_segment
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.upgrade.local.directories import FINAL_WAL_DIR, UpgradeDirectories
 from holdfast.features.upgrade.local.types import FinalWal, Stage
 from holdfast.postgres.layout import InstanceLayout
@@ -41,7 +42,7 @@ async def archive_final_wal(settings: NodeSettings, layout: InstanceLayout, clus
     failures = []
     gaps = []
     for number in progress.final_wal.repositories:
-        backup = settings.backup.select(number)
+        backup = settings.get(BackupSettings).select(number)
         if backup.repository is None:
             continue
         try:

@@ -17,6 +17,7 @@ from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.quoting import quote_literal
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.upgrade import rules
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.local import checks, package
@@ -147,7 +148,7 @@ class NodeUpgrade:
             return [Refusal("the previous upgrade has not removed its files", fix)]
         found.workload.add_transaction_status(self._layout.data_dir)
         return [
-            *checks.check_programs(self._old, self._new, self._settings.backup, found.server.settings),
+            *checks.check_programs(self._old, self._new, self._settings.get(BackupSettings), found.server.settings),
             *checks.check_directories(self.directories, self._new.major, found.workload, found.server.settings),
         ]
 

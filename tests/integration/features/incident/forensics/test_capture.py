@@ -19,7 +19,7 @@ import psycopg
 import pyrage
 import pytest
 
-from holdfast.core.config.settings import CaptureSettings, PostgresSettings
+from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.model.capture import (
     CaptureFileKind,
     CaptureManifest,
@@ -46,6 +46,7 @@ from holdfast.features.incident.capture.repository import (
 )
 from holdfast.features.incident.capture.symptoms import detect_symptoms
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker, compute_directory_identity
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import format_segment_name

@@ -14,8 +14,9 @@ import pytest
 import yaml
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.core.config.settings import BackupSettings, NodeSettings, parse_settings
+from holdfast.core.config.settings import NodeSettings, parse_settings
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.kubernetes.credentials import plan_secrets
 from holdfast.features.deploy.kubernetes.jobs import check_values
 from holdfast.features.deploy.kubernetes.rules import (
@@ -279,7 +280,7 @@ def test_restore_uses_the_settings_of_backups_but_not_their_secrets(
     }
     files = _render(values)["ConfigMap/pg-config"]["data"]
     agent = parse_settings(files["agent.toml"], NodeSettings, "", {"HOLDFAST__BACKUP__OPTIONS_FILE": "/options"})
-    source = plan_restore_source(Release.model_validate_json(files["release.json"]), agent.backup)
+    source = plan_restore_source(Release.model_validate_json(files["release.json"]), agent.get(BackupSettings))
     assert source.model_dump() == BackupSettings.model_validate(expected).model_dump()
 
 

@@ -17,6 +17,7 @@ from holdfast.core.config.settings import (
     parse_settings,
 )
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.provision.types import parse_host, plan_cluster
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.renewal import CertificateFile
@@ -99,7 +100,7 @@ def test_repository_and_its_keys_reach_every_node_and_nothing_else(tmp_path: Pat
     assert f"without {output}/secrets/backup-key. Keep a copy" in done.stderr
     assert holdfast("init", output, "--add", "--node", "pg-3=10.0.4.10@a").returncode == 0
     files = read_tree(output)
-    backup = parse_settings(files["hosts/pg-3/config/agent.toml"], NodeSettings, "").backup
+    backup = parse_settings(files["hosts/pg-3/config/agent.toml"], NodeSettings, "").get(BackupSettings)
     assert (backup.repository, backup.key_file, backup.scheduled) == (
         "s3://b/p",
         Path("/etc/holdfast/backup-key"),

@@ -11,11 +11,12 @@ from click.testing import CliRunner
 from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.core.config.connection_strings import build_connection_strings
-from holdfast.core.config.settings import ProxySettings, VipSettings, parse_settings
+from holdfast.core.config.settings import ProxySettings, parse_settings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.deploy.commands.init import init
 from holdfast.features.deploy.provision.types import parse_host, plan_cluster
+from holdfast.features.deploy.settings import VipSettings
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.renewal import CertificateFile
 from tests.support.regions import read_commands

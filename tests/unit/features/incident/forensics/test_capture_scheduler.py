@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast.core.config.settings import CaptureSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.cluster_state import EpochPhase
@@ -16,6 +15,7 @@ from holdfast.core.model.deadline import WaitOutcome
 from holdfast.core.model.lsn import WalPosition
 from holdfast.features.incident.capture import scheduler
 from holdfast.features.incident.capture.scheduler import CaptureManager
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.services import OptionalServices
 from holdfast.system.waiting import Wait
 from tests.support.ha.builders import at
@@ -24,7 +24,7 @@ from tests.unit.ha.test_state_table import served_by_n2
 
 @pytest.mark.parametrize("end", [at(1, 100), at(1, 101), None])
 def test_standby_is_captured_before_every_clone(end: WalPosition | None) -> None:
-    manager = CaptureManager(Mock(settings=Mock(capture=CaptureSettings())), Mock())
+    manager = CaptureManager(Mock(settings=Mock(get=lambda kind: kind())), Mock())
     o = replace(served_by_n2(), stopped_end_of_wal=end, needs_reinit=True)
     assert manager.is_due(CaptureTrigger.CLONE, o)
 
@@ -35,7 +35,7 @@ async def test_slow_snapshot_is_killed_only_if_the_cluster_needs_the_node(
     pid_file = tmp_path / "pid"
     pid_file.touch()
     capture = CaptureSettings(snapshot_command=("sh", "-c", f"printf $$ > {pid_file}; exec sleep 600"))
-    settings = Mock(capture=capture, timeouts=Timeouts(), postgres=Mock(data_dir=tmp_path))
+    settings = Mock(get=lambda _: capture, timeouts=Timeouts(), postgres=Mock(data_dir=tmp_path))
     settings.cluster.name = "main"
     settings.node.name = "n1"
     agent = Mock(settings=settings, services=OptionalServices(Timeouts(), Mock()))

@@ -1,0 +1,67 @@
+"""Settings of captures and of the salvage of lost transactions."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from pydantic import Field, field_validator
+
+from holdfast.core.config.extension import FeatureSettings
+from holdfast.core.config.validation import HTTP_URL_PATTERN, UPLOAD_URL_PATTERN, Section
+
+
+class CaptureSettings(Section):
+    """``[capture]``: the diagnostic copy of a failed node, taken before it is changed."""
+
+    directory: Path | None = None
+    """Directory for captures, preferably not on the data disk. Default: `captures` in `node.state_dir`."""
+    max_bytes: int = Field(4 * 1024**3, ge=1024**2)
+    """Size limit of one capture."""
+    server_log_bytes: int = Field(64 * 1024**2, ge=0)
+    """Amount of the most recent server log to capture."""
+    wal_before_divergence_bytes: int = Field(64 * 1024**2, ge=0)
+    """Amount of WAL before the divergence point to capture."""
+    include_data_files: bool = False
+    """Also capture tables and indexes."""
+    include_secrets: bool = False
+    """Keep passwords in configuration files and statements. TLS keys are never captured."""
+    kernel_log: bool = True
+    """Capture the end of the kernel log, if it is readable."""
+    retention_count: int = Field(10, ge=1, le=10_000)
+    """Number of captures to keep on this node."""
+    retention_bytes: int = Field(16 * 1024**3, ge=0)
+    """Total size of the captures to keep. The newest one is always kept."""
+    recipients: tuple[str, ...] = ()
+    """age public keys (`age1…`) to which captures, and the WAL and rows of lost transactions, are encrypted."""
+    upload_url: str | None = Field(None, pattern=UPLOAD_URL_PATTERN)
+    """Upload destination: `ssh://USER@HOST[:PORT]/DIRECTORY` or `s3://BUCKET[/PREFIX]`. The rejoin waits for the upload
+    as for the capture."""
+    ssh_key_file: Path | None = None
+    """Private key for ssh. Default: that of the agent's user."""
+    ssh_options: tuple[str, ...] = ()
+    """Additional ssh_config options, such as `UserKnownHostsFile=/etc/holdfast/known_hosts`."""
+    s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
+    """S3 endpoint, such as https://s3.eu-central-1.amazonaws.com."""
+    s3_region: str = Field("us-east-1", min_length=1)
+    """Region for which requests are signed."""
+    s3_key_file: Path | None = None
+    """File with the access key ID and the secret key, separated by white space."""
+    s3_ca_file: Path | None = None
+    """CA certificate for an https endpoint."""
+    snapshot_command: tuple[str, ...] = ()
+    """Command that takes a volume snapshot before crash recovery of a primary, a rewind or a clone."""
+    snapshot_timeout_s: float = Field(60.0, gt=0, le=3600)
+    """Time after which the command and its children are killed."""
+
+    @field_validator("recipients")
+    @classmethod
+    def _validate_public_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for key in value:
+            if not key.startswith("age1"):
+                value_text = "a private key" if key.startswith("AGE-SECRET-KEY") else "the value"
+                raise ValueError(f"{value_text} is not an age public key, which begins with age1: see `age-keygen -y`")
+        return value
+
+
+SETTINGS: Final = FeatureSettings(sections={"capture": CaptureSettings})
