@@ -149,6 +149,7 @@ nav:
       - reference/compatibility.md
   - Internals:
       - internals/architecture.md
+      - internals/features.md
       - internals/scenarios.md
       - internals/guarantee-tests.md
       - internals/glossary.md
