@@ -140,6 +140,19 @@ DEVELOPER_OPTIONS = (
 """Parameters of Holdfast's own algorithms. A setting that is in neither table is an advanced setting."""
 FIELD_ORDER = {
     "NodeSettings": {"hooks": ("capture", "backup")},
+    "Timeouts": {
+        "archive_stall_timeout_ms": ("archive_switch_interval_ms", "archive_segment_wait_ms"),
+        "rewind_checkpoint_timeout_ms": ("salvage_timeout_ms", "capture_upload_interval_ms"),
+    },
+    "Policy": {
+        "max_staleness_s_by_query": ("capture_timeout_s", "seed_from_backup"),
+        "survivable_errors": ("objective_rto_ms", "objective_restore_ms", "objective_rpo_ms"),
+        "objective_excluded_classes": (
+            "game_day_faults", "game_day_schedule", "backup_full_interval_h", "backup_differential_interval_h",
+            "backup_time_utc", "backup_verification_interval_h",
+        ),
+        "backup_retention_days": ("backup_start_delay_s",),
+    },
 }  # fmt: skip
 """By model, the fields of features that are listed after a related field of the core. Any others are listed last."""
 SETTING_COLUMNS = ("Setting", "Type", "Default", "Range", "Description")
@@ -404,6 +417,9 @@ def render_api_pages() -> dict[str, str]:
     lines = [NOTICE, "# HTTP routes", "", "See [HTTP API](../admin/http-api.md) for versions, rights and errors."]
     for name, server in servers.items():
         document = json.loads(server.pages[OPENAPI_PATH]().text or "")
+        for title, schema in document["components"]["schemas"].items():
+            if title in FIELD_ORDER:
+                schema["properties"] = order_fields(title, schema["properties"])
         pages[f"docs/reference/openapi-{name}.json"] = json.dumps(document, indent=1) + "\n"
         rows = [
             (

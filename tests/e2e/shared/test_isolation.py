@@ -19,6 +19,7 @@ from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.event import Event
 from holdfast.features.incident.analysis import build_incidents
 from holdfast.features.incident.playbook import IsolationEvidence
+from holdfast.features.incident.settings import IncidentPolicy
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import APP_USER
 from tests.support.cli import runner
@@ -88,7 +89,7 @@ async def configured(cluster: LocalCluster, tmp_path: Path) -> AsyncIterator[Loc
 
 async def wait_for_rejoin(cluster: LocalCluster) -> None:
     """Allow for the full capture timeout, because captures run at low priority."""
-    assert await cluster.wait_until_healthy(TIMEOUT_S + DEFAULT_POLICY.capture_timeout_s)
+    assert await cluster.wait_until_healthy(TIMEOUT_S + DEFAULT_POLICY.get(IncidentPolicy).capture_timeout_s)
 
 
 async def lose_the_leader(cluster: LocalCluster, before: ClusterState) -> None:

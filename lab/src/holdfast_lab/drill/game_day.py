@@ -14,10 +14,10 @@ import psycopg
 
 from holdfast.api.requests import send_request
 from holdfast.cluster.status import read_status
-from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.model.errors import HoldfastError
 from holdfast.features.incident.operations import read_incident_log
 from holdfast.features.slo.operations import read_game_days, read_slo_report, start_game_day, wait_for_game_day
+from holdfast.features.slo.settings import GameDayFault
 from holdfast.features.slo.types import GameDay, GameDayResult, GameDayTrigger
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import wait_for

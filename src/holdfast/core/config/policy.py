@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -10,7 +9,7 @@ from pydantic import Field, ValidationError, ValidationInfo, field_validator, mo
 from pydantic_core import from_json
 
 from holdfast.core.config import traffic_classes, validation
-from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
+from holdfast.core.config.extension import Extensible, add_fields
 from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.compatibility import omit_unused_fields
@@ -94,7 +93,8 @@ class NodeTags(validation.DynamicSettings):
 _DEFAULT_TAGS = NodeTags()
 
 
-class Policy(validation.DynamicSettings):
+@add_fields(lambda feature: feature.policy)
+class Policy(validation.DynamicSettings, Extensible):
     """The policy of a cluster, changed at run time with ``holdfast config policy set``."""
 
     durability: Durability = Durability.STRICT
@@ -144,10 +144,6 @@ class Policy(validation.DynamicSettings):
     """Memory for each proxy port to cache results of reads that accept stale results. 0 disables the cache."""
     max_staleness_s_by_query: dict[str, Annotated[int, Field(ge=1, le=31_536_000)]] = Field({}, max_length=1000)
     """Accepted age of a cached result by query fingerprint. The query can specify a lower one."""
-    capture_timeout_s: int = Field(120, ge=0, le=86_400)
-    """Time that a capture may delay a failed node's rejoin. 0 disables captures."""
-    seed_from_backup: bool = False
-    """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
     commit_tracking: bool = True
     """Add a token to the COMMIT of each block, so that the proxy can report the outcome of an interrupted commit. It
     needs `proxy.agent_token_file`."""
@@ -162,12 +158,6 @@ class Policy(validation.DynamicSettings):
     """Sessions that stay connected when the proxy reports lost work or rejects a statement: a list of `ROLE`,
     `ROLE@DATABASE`, `@DATABASE` or `*`. Their clients must check the result of every statement. A session's
     `holdfast.survivable_errors` takes precedence."""
-    objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)
-    """Recovery time objective, against which incident reports and test restores are evaluated."""
-    objective_restore_ms: int | None = Field(None, ge=0)
-    """Recovery time objective for a restore from backups, if it differs from `objective_rto_ms`."""
-    objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
-    """Recovery point objective. 0 means that no acknowledged commit may be lost."""
     objective_availability_percent: float = Field(99.9, ge=0, lt=100)
     """Percentage of requests that must not fail through the fault of the service. The rest is the error budget."""
     objective_latency_ms: int = 500
@@ -178,22 +168,8 @@ class Policy(validation.DynamicSettings):
     """Rolling window of the availability and latency objectives."""
     objective_excluded_classes: tuple[traffic_classes.ClassName, ...] = Field(("background",), max_length=64)
     """Traffic classes whose requests count toward neither objective. `[]` includes all."""
-    game_day_faults: tuple[GameDayFault, ...] = ()
-    """Faults that a game day may inject: a list of `switchover` and `crash`. Empty disables game days."""
-    game_day_schedule: str | None = None
-    """Time in UTC at which game days start, such as `Tue,Thu 10:00`, or `10:00` for every day."""
-    backup_full_interval_h: int = Field(168, ge=0, le=8760)
-    """Interval between scheduled full backups. 0 disables all scheduled backups."""
-    backup_differential_interval_h: int = Field(24, ge=0, le=8760)
-    """Interval between the scheduled differential backups in between. 0 disables them."""
-    backup_time_utc: str | None = None
-    """Time of day, such as `02:30`, at which scheduled backups start. Default: the time of the previous backup."""
-    backup_verification_interval_h: int = Field(24, ge=0, le=8760)
-    """Interval between test restores, which also follow each full backup and failover. 0 disables all of them."""
     backup_retention_days: int = Field(14, ge=0, le=MAX_BACKUP_RETENTION_DAYS)
     """Period for which every point in time remains recoverable, and for which logical backups are kept."""
-    backup_start_delay_s: int = Field(300, ge=0, le=86_400)
-    """Time after a promotion, or after the start of an agent, in which no scheduled backup job starts."""
     route: ReadRoute = ReadRoute.PRIMARY
     """Destination of reads on the read-write port. `auto` sends read-only statements and transactions to standbys."""
     route_overrides: dict[str, ReadRoute] = Field({}, max_length=1000)
@@ -295,10 +271,6 @@ class Policy(validation.DynamicSettings):
         return any(traffic_class.has_resource_limits for traffic_class in self.classes.values())
 
     @property
-    def active_game_day_schedule(self) -> str | None:
-        return self.game_day_schedule if self.game_day_faults else None
-
-    @property
     def allows_async_commit(self) -> bool:
         """True if commits may be acknowledged without a synchronous standby."""
         return self.durability is not Durability.STRICT
@@ -364,25 +336,7 @@ class Policy(validation.DynamicSettings):
             raise ValueError(f"should be one of {', '.join(map(str, LATENCY_OBJECTIVES_MS))}")
         return latency_ms
 
-    @field_validator("objective_excluded_classes", "shed_classes", "game_day_faults", mode="before")
-    @classmethod
-    def _split_list(cls, value: object) -> object:
-        entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
-        return tuple(entries) if isinstance(entries, list) else entries
-
-    @field_validator("game_day_schedule")
-    @classmethod
-    def _validate_schedule(cls, text: str | None) -> str | None:
-        if text is not None:
-            WeeklySchedule.parse(text)
-        return text
-
-    @field_validator("backup_time_utc")
-    @classmethod
-    def _validate_time_of_day(cls, text: str | None) -> str | None:
-        if text is not None and not re.fullmatch(r"([01]?[0-9]|2[0-3]):[0-5][0-9]", text):
-            raise ValueError("should be a time of day such as 02:30")
-        return text
+    _split_classes = field_validator("objective_excluded_classes", "shed_classes", mode="before")(validation.split_list)
 
     def with_changes(self, changes: dict[str, Any]) -> Policy:
         """Return a copy with ``changes`` applied; raise `ConfigurationError` that names every invalid value.

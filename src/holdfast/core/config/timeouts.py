@@ -7,8 +7,8 @@ from typing import ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
+from holdfast.core.config.extension import Extensible, add_fields
 from holdfast.core.config.removed_settings import drop_removed_settings
-from holdfast.core.config.validation import Section
 
 MAX_LEASE_MS = 120_000
 
@@ -231,7 +231,8 @@ ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 
 
-class Timeouts(Section):
+@add_fields(lambda feature: feature.timeouts)
+class Timeouts(Extensible):
     """``[timeouts]``: timeouts and intervals. Use the same values on all processes of a cluster."""
 
     heartbeat_interval_ms: int = Field(500, ge=50, le=5000)
@@ -256,12 +257,6 @@ class Timeouts(Section):
     """Lag of a standby region above which both regions raise the warning `region_lag`."""
     archive_stall_timeout_ms: int = Field(10_000, ge=1000, le=86_400_000)
     """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
-    archive_switch_interval_ms: int = Field(8000, ge=1000, le=86_400_000)
-    """Age of the oldest unarchived commit at which the primary switches WAL segments. The RPO of the backup repository
-    is this plus the time to upload a segment. A lag of three intervals raises an alarm."""
-    archive_segment_wait_ms: int = Field(60_000, ge=1000, le=86_400_000)
-    """Time that the primary waits for a node that is down and may have the only copy of an unarchived WAL segment.
-    A backup waits twice as long for a failing archive."""
     peer_timeout_ms: int = Field(400, ge=20, le=10_000)
     """Timeout of one request to another agent; at most `heartbeat_interval_ms`. Retries get up to 8 times as long."""
     election_grace_ms: int = Field(150, ge=0, le=5000)
@@ -306,10 +301,6 @@ class Timeouts(Section):
     """Timeout of one statement of the agent on its local server."""
     rewind_checkpoint_timeout_ms: int = Field(300_000, ge=1000, le=3_600_000)
     """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
-    salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
-    """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
-    capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
-    """Interval between attempts to upload a capture after its node has rejoined."""
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
     """Time for a standby to start, stream or replay before it is restarted or, if that did not help, cloned."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)

@@ -102,6 +102,12 @@ class DynamicSettings(Section):
         return value
 
 
+def split_list(value: object) -> object:
+    """Return a list, or text with commas, as a tuple. Anything else is returned as it is."""
+    entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
+    return tuple(entries) if isinstance(entries, list) else entries
+
+
 def format_validation_error(kind: str, message: str, context: Mapping[str, Any] | None) -> str:
     """Return the expectation that a value violates, given the type, message and context of pydantic's error."""
     context = context or {}

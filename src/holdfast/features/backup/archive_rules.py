@@ -12,6 +12,7 @@ from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.features.backup.settings import ArchiveTimeoutSettings
 
 IDLE_SWITCH_INTERVAL_MS = 300_000
 """Interval between segment switches while only the heartbeat commits."""
@@ -125,7 +126,7 @@ def check_archive(state: ArchiveState | None, error: str | None, lag_ms: int, ti
             f"{error}.",
             "Commits continue. The nodes retain unarchived WAL up to max_slot_wal_keep_size.",
         )
-    elif lag_ms >= _LAG_INTERVALS * timeouts.archive_switch_interval_ms:
+    elif lag_ms >= _LAG_INTERVALS * timeouts.get(ArchiveTimeoutSettings).archive_switch_interval_ms:
         yield Finding(
             "wal_archive_lagging",
             Severity.ALARM,

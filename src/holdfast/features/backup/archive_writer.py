@@ -16,7 +16,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup import archive_rules as rules
 from holdfast.features.backup.repository import CommittedHistory, Repository
 from holdfast.features.backup.segments import LocalWal, SegmentFetcher, holds_segment
-from holdfast.features.backup.settings import BackupSettings
+from holdfast.features.backup.settings import ArchiveTimeoutSettings, BackupSettings
 from holdfast.postgres.archive_slots import SESSION
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
@@ -66,7 +66,7 @@ class ArchiveWriter:
         self._wal = wal
         self._fetcher = fetcher
         self._spool_dir = spool_dir
-        self._timeouts = agent.settings.timeouts
+        self._timeouts = agent.settings.timeouts.get(ArchiveTimeoutSettings)
         self._batch_segments = agent.settings.get(BackupSettings).processes * _SEGMENTS_PER_PROCESS
         self._parallel = asyncio.Semaphore(agent.settings.get(BackupSettings).processes)
         self._clock = rules.CommitClock()

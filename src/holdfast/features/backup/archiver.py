@@ -38,7 +38,7 @@ from holdfast.features.backup.repository import (
 )
 from holdfast.features.backup.rules import qualify_findings
 from holdfast.features.backup.segments import LocalWal, SegmentFetcher
-from holdfast.features.backup.settings import BackupSettings
+from holdfast.features.backup.settings import ArchiveTimeoutSettings, BackupSettings
 from holdfast.features.backup.types import BackupSource, ClusterIdentity, RepositoryRecord
 from holdfast.ha.observation import Observation
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot
@@ -284,7 +284,8 @@ class Archiver:
         if self._agent.epoch != epoch or not self._instance.running:  # one slow poll must not fail a backup
             raise NotPrimaryError(f"{self._instance.node} is no longer the primary: run the command again")
         error, since_ms = self._errors.get("archive", (None, 0))
-        if error is not None and monotonic_ms() - max(since_ms, began_ms) >= 2 * self._timeouts.archive_segment_wait_ms:
+        limit_ms = 2 * self._timeouts.get(ArchiveTimeoutSettings).archive_segment_wait_ms
+        if error is not None and monotonic_ms() - max(since_ms, began_ms) >= limit_ms:
             raise BackupError(f"could not archive WAL: {error}")
 
     def _find_cluster_id(self) -> str | None:

@@ -40,7 +40,7 @@ def adapt_policy(policy: Policy, settings: NodeSettings) -> tuple[Policy, list[s
     nodes = settings.cluster.nodes or (settings.node.name,)
     # The agents publish their own zones.
     tags = {name: tags.model_copy(update={"zone": ""}) for name, tags in policy.nodes.items() if name in nodes}
-    defaults = {name: getattr(DEFAULT_POLICY, name) for name in _SOURCE_ONLY_POLICY}
+    defaults = {name: value for name, value in DEFAULT_POLICY if name in _SOURCE_ONLY_POLICY}
     adapted = policy.model_copy(update={"nodes": tags, **defaults})
     if not adapted.is_promotable(settings.node.name):
         adapted = adapted.with_changes({"nodes": {settings.node.name: {"promotable": None}}})

@@ -17,8 +17,10 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_duration
 from holdfast.core.model.lsn import TimelineHistory
+from holdfast.features.backup.settings import BackupPolicy
 from holdfast.features.backup.summary import BackupListing, BackupSummary, ExpiryPlan, ListedBackup
 from holdfast.features.backup.types import DUMP_LABEL_SUFFIX, BackupKind, JobKind
+from holdfast.features.incident.settings import IncidentPolicy
 
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
@@ -61,7 +63,7 @@ class ScheduleInput:
 
     @property
     def settled_ms(self) -> int:
-        return self.epoch_seen_ms + 1000 * self.policy.backup_start_delay_s
+        return self.epoch_seen_ms + 1000 * self.policy.get(BackupPolicy).backup_start_delay_s
 
 
 def find_due_job(view: ScheduleInput) -> JobKind | None:
@@ -85,9 +87,8 @@ def find_due_job(view: ScheduleInput) -> JobKind | None:
 
 
 def choose_scheduled_kind(view: ScheduleInput) -> BackupKind:
-    is_full_due = view.now_ms >= _find_next_time(
-        view.summary.newest_full, view.policy.backup_full_interval_h, view.policy
-    )
+    policy = view.policy.get(BackupPolicy)
+    is_full_due = view.now_ms >= _find_next_time(view.summary.newest_full, policy.backup_full_interval_h, policy)
     full = view.summary.newest_full
     history = view.history
     is_full_due |= full is not None and history is not None and not full.backup.is_on(view.epoch, history)
@@ -106,7 +107,7 @@ def has_usable_base(backups: Sequence[ListedBackup], engine_labels: Collection[s
 
 def _find_backup_time(view: ScheduleInput) -> float:
     summary = view.summary
-    policy = view.policy
+    policy = view.policy.get(BackupPolicy)
     if not policy.backup_full_interval_h:
         return math.inf
     if view.is_newest_outdated:
@@ -115,7 +116,7 @@ def _find_backup_time(view: ScheduleInput) -> float:
     return min(full_ms, _find_next_time(summary.newest, policy.backup_differential_interval_h, policy))
 
 
-def _find_next_time(previous: ListedBackup | None, interval_h: int, policy: Policy) -> float:
+def _find_next_time(previous: ListedBackup | None, interval_h: int, policy: BackupPolicy) -> float:
     """Return the end of the interval, or with a time of day, the last scheduled time that is not later."""
     if not interval_h or previous is None:
         return 0 if interval_h else math.inf
@@ -129,7 +130,7 @@ def _find_next_time(previous: ListedBackup | None, interval_h: int, policy: Poli
 def _find_test_time(view: ScheduleInput) -> float:
     """Return when the newest physical backup is to be restored."""
     summary = view.summary
-    interval_ms = view.policy.backup_verification_interval_h * HOUR_MS
+    interval_ms = view.policy.get(BackupPolicy).backup_verification_interval_h * HOUR_MS
     if not interval_ms or summary.newest is None or summary.newest_full is None or view.is_newest_outdated:
         return math.inf
     last = summary.last_tested
@@ -248,7 +249,9 @@ def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[Findin
 
 def describe_missed_objective(restore_ms: int | None, policy: Policy) -> str | None:
     """Return a sentence if a restore took longer than the recovery time objective."""
-    objective_ms = policy.objective_rto_ms if policy.objective_restore_ms is None else policy.objective_restore_ms
+    objective_ms = policy.get(BackupPolicy).objective_restore_ms
+    if objective_ms is None:
+        objective_ms = policy.get(IncidentPolicy).objective_rto_ms
     if restore_ms is None or objective_ms is None or restore_ms <= objective_ms:
         return None
     return f"The restore took {format_duration(restore_ms)}, but the RTO is {format_duration(objective_ms)}."

@@ -13,6 +13,7 @@ from holdfast.features.backup.archiver import Archiver, ArchivingAgent
 from holdfast.features.backup.planning import Archive, RestoreTarget, choose_backup
 from holdfast.features.backup.recovery import change_owner
 from holdfast.features.backup.repository import Repository
+from holdfast.features.backup.settings import BackupPolicy
 from holdfast.features.backup.types import BackupRecord
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
@@ -38,7 +39,7 @@ class Seeder:
 
     async def seed(self, data_dir: Path, wal_dir: Path, progress: ProgressCallback) -> bool:
         """Implement `holdfast.postgres.rejoin.Seed`. A failure is recorded as an event."""
-        if not self._agent.policy.seed_from_backup or self._archiver.is_standby_region:
+        if not self._agent.policy.get(BackupPolicy).seed_from_backup or self._archiver.is_standby_region:
             return False
         instance = self._instance
         timeout = asyncio.timeout(_STALL_TIMEOUT_S)

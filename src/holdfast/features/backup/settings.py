@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 from typing import Final, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from holdfast.core.config.extension import FeatureSettings
-from holdfast.core.config.validation import HTTP_URL_PATTERN, Section
+from holdfast.core.config.validation import HTTP_URL_PATTERN, DynamicSettings, Section
 
 
 class RepositorySettings(Section):
@@ -111,4 +111,43 @@ class BackupSettings(RepositorySettings):
         return self
 
 
-SETTINGS: Final = FeatureSettings(sections={"backup": BackupSettings})
+class BackupPolicy(DynamicSettings):
+    """Fields of the policy: the schedule and the uses of backups."""
+
+    seed_from_backup: bool = False
+    """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
+    objective_restore_ms: int | None = Field(None, ge=0)
+    """Recovery time objective for a restore from backups, if it differs from `objective_rto_ms`."""
+    backup_full_interval_h: int = Field(168, ge=0, le=8760)
+    """Interval between scheduled full backups. 0 disables all scheduled backups."""
+    backup_differential_interval_h: int = Field(24, ge=0, le=8760)
+    """Interval between the scheduled differential backups in between. 0 disables them."""
+    backup_time_utc: str | None = None
+    """Time of day, such as `02:30`, at which scheduled backups start. Default: the time of the previous backup."""
+    backup_verification_interval_h: int = Field(24, ge=0, le=8760)
+    """Interval between test restores, which also follow each full backup and failover. 0 disables all of them."""
+    backup_start_delay_s: int = Field(300, ge=0, le=86_400)
+    """Time after a promotion, or after the start of an agent, in which no scheduled backup job starts."""
+
+    @field_validator("backup_time_utc")
+    @classmethod
+    def _validate_time_of_day(cls, text: str | None) -> str | None:
+        if text is not None and not re.fullmatch(r"([01]?[0-9]|2[0-3]):[0-5][0-9]", text):
+            raise ValueError("should be a time of day such as 02:30")
+        return text
+
+
+class ArchiveTimeoutSettings(Section):
+    """Fields of ``[timeouts]`` for the archiver."""
+
+    archive_switch_interval_ms: int = Field(8000, ge=1000, le=86_400_000)
+    """Age of the oldest unarchived commit at which the primary switches WAL segments. The RPO of the backup repository
+    is this plus the time to upload a segment. A lag of three intervals raises an alarm."""
+    archive_segment_wait_ms: int = Field(60_000, ge=1000, le=86_400_000)
+    """Time that the primary waits for a node that is down and may have the only copy of an unarchived WAL segment.
+    A backup waits twice as long for a failing archive."""
+
+
+SETTINGS: Final = FeatureSettings(
+    sections={"backup": BackupSettings}, policy=BackupPolicy, timeouts=ArchiveTimeoutSettings
+)

@@ -17,6 +17,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.analysis import Incident, build_incidents
 from holdfast.features.incident.lost.operations import read_lost_reports
+from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.slo_impact import ServiceObjectives
 
 
@@ -74,8 +75,8 @@ async def read_incident_log(cluster: ClusterClient, *, with_config: bool = True)
 
 def get_objectives(policy: Policy) -> ServiceObjectives:
     return ServiceObjectives(
-        policy.objective_rto_ms,
+        policy.get(IncidentPolicy).objective_rto_ms,
         policy.objective_availability_percent,
-        policy.objective_rpo_ms,
+        policy.get(IncidentPolicy).objective_rpo_ms,
         policy.objective_window_days,
     )

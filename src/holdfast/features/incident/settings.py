@@ -1,4 +1,4 @@
-"""Settings of captures and of the salvage of lost transactions."""
+"""Settings of captures, of the salvage of lost transactions, and of recovery objectives."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from pydantic import Field, field_validator
 
 from holdfast.core.config.extension import FeatureSettings
-from holdfast.core.config.validation import HTTP_URL_PATTERN, UPLOAD_URL_PATTERN, Section
+from holdfast.core.config.validation import HTTP_URL_PATTERN, UPLOAD_URL_PATTERN, DynamicSettings, Section
 
 
 class CaptureSettings(Section):
@@ -64,4 +64,26 @@ class CaptureSettings(Section):
         return value
 
 
-SETTINGS: Final = FeatureSettings(sections={"capture": CaptureSettings})
+class IncidentPolicy(DynamicSettings):
+    """Fields of the policy: captures and recovery objectives."""
+
+    capture_timeout_s: int = Field(120, ge=0, le=86_400)
+    """Time that a capture may delay a failed node's rejoin. 0 disables captures."""
+    objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)
+    """Recovery time objective, against which incident reports and test restores are evaluated."""
+    objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
+    """Recovery point objective. 0 means that no acknowledged commit may be lost."""
+
+
+class IncidentTimeoutSettings(Section):
+    """Fields of ``[timeouts]`` for captures and the salvage."""
+
+    salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
+    """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
+    capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
+    """Interval between attempts to upload a capture after its node has rejoined."""
+
+
+SETTINGS: Final = FeatureSettings(
+    sections={"capture": CaptureSettings}, policy=IncidentPolicy, timeouts=IncidentTimeoutSettings
+)

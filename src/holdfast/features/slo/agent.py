@@ -7,11 +7,11 @@ from functools import partial
 
 from holdfast.agent.assembly import NodeAssembly
 from holdfast.agent.ha_loop import Agent
-from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError
+from holdfast.features.slo.settings import GameDayFault
 from holdfast.postgres.server import Server
 
 

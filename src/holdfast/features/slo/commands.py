@@ -23,8 +23,8 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.core.model.formatting import format_count, format_duration, format_period, pluralize
+from holdfast.features.slo.settings import GameDayFault, GameDayPolicy, WeeklySchedule
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -133,7 +133,7 @@ def history(as_json: bool) -> None:
 
     stored, policy = run_with_cluster(read)
     days = stored.days
-    schedule = policy.active_game_day_schedule
+    schedule = policy.get(GameDayPolicy).active_game_day_schedule
     is_suspended = stored.is_suspended and schedule is not None and schedule == stored.schedule
     schedule = None if is_suspended else schedule
     next_ms = None if schedule is None else WeeklySchedule.parse(schedule).find_next_ms(round(time.time() * 1000))

@@ -9,7 +9,6 @@ from holdfast.api.procedure.rules import describe_status
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.cluster.status import ClusterStatus, read_status
 from holdfast.cluster.switchover import dry_run_switchover
-from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY_SETTLE_MS, ProxyTimeouts
 from holdfast.core.model.cluster_state import ClusterState
@@ -22,6 +21,7 @@ from holdfast.features.incident.operations import read_incident_log
 from holdfast.features.incident.outage import OutageBasis
 from holdfast.features.slo.operations import read_slo_report
 from holdfast.features.slo.rules import evaluate_game_day
+from holdfast.features.slo.settings import GameDayFault
 from holdfast.features.slo.types import GameDay
 from holdfast.ha.durability import is_async
 

@@ -7,13 +7,14 @@ from dataclasses import replace
 
 from holdfast.accounting.loss_proof import remove_duplicates
 from holdfast.api.monitoring.error_budget import DAY_MS
-from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, Timeouts
 from holdfast.core.model.formatting import format_duration, pluralize
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.analysis import Incident
+from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.slo_impact import compute_loss_window_ms
+from holdfast.features.slo.settings import GameDayFault, GameDayPolicy, WeeklySchedule
 from holdfast.features.slo.types import GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 
 
@@ -36,10 +37,11 @@ def advance_schedule(history: GameDayHistory, schedule: str | None, now_ms: int)
     return replace(history, scheduled_until_ms=due_ms), None if is_repeated else due_ms
 
 
-def select_scheduled_fault(history: GameDayHistory, policy: Policy) -> GameDayFault:
+def select_scheduled_fault(history: GameDayHistory, policy: GameDayPolicy) -> GameDayFault:
     """Return the permitted faults in turn. A refused one has had its turn, so that it cannot block the other."""
     last = next((day.fault for day in reversed(history.days) if day.trigger is GameDayTrigger.SCHEDULE), None)
-    return next((fault for fault in policy.game_day_faults if fault is not last), policy.game_day_faults[0])
+    faults = policy.game_day_faults
+    return next((fault for fault in faults if fault is not last), faults[0])
 
 
 def evaluate_game_day(
@@ -59,8 +61,8 @@ def evaluate_game_day(
     problems = [
         f"the {name} was {format_duration(measured_ms)}, and the objective is {format_duration(objective_ms)}"
         for name, measured_ms, objective_ms in (
-            ("RTO", rto_ms, policy.objective_rto_ms),
-            ("RPO", rpo_ms, policy.objective_rpo_ms or 0),
+            ("RTO", rto_ms, policy.get(IncidentPolicy).objective_rto_ms),
+            ("RPO", rpo_ms, policy.get(IncidentPolicy).objective_rpo_ms or 0),
         )
         if measured_ms is not None and objective_ms is not None and measured_ms > objective_ms
     ]

@@ -17,7 +17,6 @@ from aiohttp import web
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response, identify_requester
-from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.config.settings import build_client_settings
 from holdfast.core.config.timeouts import GAME_DAY_POLL_INTERVAL_S, Timeouts
 from holdfast.core.model.cluster_state import ClusterState
@@ -28,6 +27,7 @@ from holdfast.core.model.requester import Requester
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.features.slo import inspection, routes, rules
 from holdfast.features.slo.agent import InjectFault
+from holdfast.features.slo.settings import GameDayFault, GameDayPolicy
 from holdfast.features.slo.types import (
     MAX_REASON_LENGTH,
     SUSPENSION_REASON,
@@ -86,7 +86,7 @@ class GameDayService:
             result = await self._inspect(lambda cluster: inspection.find_result(cluster, running, self._now_ms))
             if result is not None:
                 await self._record(self._history, result)
-        policy = self._agent.policy
+        policy = self._agent.policy.get(GameDayPolicy)
         history, due_ms = rules.advance_schedule(self._history, policy.active_game_day_schedule, self._now_ms)
         if due_ms is None:
             await self._write(history)
@@ -126,7 +126,7 @@ class GameDayService:
 
     async def _check(self, day: GameDay) -> GameDay:
         """Return ``day`` unchanged, or refused."""
-        if day.fault not in (faults := self._agent.policy.game_day_faults):
+        if day.fault not in (faults := self._agent.policy.get(GameDayPolicy).game_day_faults):
             command = f"holdfast config policy set game_day_faults={','.join((*faults, day.fault))}"
             reasons = [f"the policy does not permit a {day.fault}: permit it with `{command}`"]
         elif self._history.running is not None:

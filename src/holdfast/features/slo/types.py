@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.model.json_record import JsonRecord
+from holdfast.features.slo.settings import GameDayFault
 
 GAME_DAY_PATH: Final = "/game-day"
 MAX_GAME_DAYS: Final = 200

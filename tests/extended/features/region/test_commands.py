@@ -22,6 +22,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.region_health import RegionRole
 from holdfast.features.cdc.operations import read_slots
+from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.region import operations
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.companion import open_standby_region
@@ -83,7 +84,7 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         await operations.add_region(home, standby, print)
     for _ in range(2):
         await operations.add_region(home, standby, print)
-    assert (await standby.read_policy()).objective_rto_ms == 12_345
+    assert (await standby.read_policy()).get(IncidentPolicy).objective_rto_ms == 12_345
 
     await query(home, "CREATE UNLOGGED TABLE cache ()")
     with pytest.raises(HoldfastError, match=r"would empty unlogged .*app\.public\.cache"):

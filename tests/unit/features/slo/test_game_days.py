@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -25,6 +24,7 @@ from holdfast.features.slo import inspection
 from holdfast.features.slo.agent import inject_fault
 from holdfast.features.slo.rules import evaluate_game_day
 from holdfast.features.slo.service import GameDayService
+from holdfast.features.slo.settings import GameDayFault, WeeklySchedule
 from holdfast.features.slo.types import MAX_GAME_DAYS, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
@@ -203,7 +203,7 @@ def test_result_compares_the_incident_with_the_objectives() -> None:
     passed = evaluate_game_day(day, incident, (), DEFAULT_POLICY, has_recovered=True)
     assert (passed.result, passed.new_primary, passed.incident, passed.rpo_ms) == (GameDayResult.PASSED, "n2", 2, 0)
     lossy = replace(incident, losses=replace(incident.losses, nothing_lost=False, loss_window_ms=20))
-    failed = evaluate_game_day(day, lossy, (), Policy(objective_rto_ms=100), has_recovered=False)
+    failed = evaluate_game_day(day, lossy, (), Policy.model_validate({"objective_rto_ms": 100}), has_recovered=False)
     assert failed.result is GameDayResult.FAILED
     assert all(text in failed.reason for text in ("the RTO was", "the RPO was 20 ms", "not healthy"))
     assert evaluate_game_day(day, None, (), DEFAULT_POLICY, has_recovered=True).result is GameDayResult.FAILED

@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.cluster.restart import ROLLING_RESTART
-from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.features.backup.types import JobAccess, JobStatus
 from holdfast.features.slo import inspection
+from holdfast.features.slo.settings import GameDayFault
 from holdfast_lab.memory_dcs import MemoryDcs
 
 KEYS = DcsKeys("shop")

@@ -19,6 +19,7 @@ from holdfast.features.backup.archived_wal import read_archive
 from holdfast.features.backup.repository import list_clusters, open_repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore, open_store
+from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.migrate.types import MigrationState
 from holdfast_lab.drill.backup.context import BackupDrill, BackupDrillContext
 from holdfast_lab.drill.backup.load import Commit, CommitLoad, read_commits
@@ -193,7 +194,8 @@ async def _check_settings(context: BackupDrillContext) -> None:
     query = "SELECT " + ", ".join(f"current_setting('{name}')" for name in _PARAMETERS)
     expected = [tuple(_PARAMETERS.values())]
     context.expect("parameters of the first client", await fetch(cluster.write_dsn, query), expected)
-    context.expect("policy objective_rto_ms", (await cluster.read_policy()).objective_rto_ms, _RTO_OBJECTIVE_MS)
+    policy = (await cluster.read_policy()).get(IncidentPolicy)
+    context.expect("policy objective_rto_ms", policy.objective_rto_ms, _RTO_OBJECTIVE_MS)
     await context.wait_for_primary()
     rules = "SELECT auth_method FROM pg_hba_file_rules WHERE user_name = '{former_employee}'"
     for node in cluster.nodes:

@@ -18,7 +18,7 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError,
 from holdfast.features.incident.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.features.incident.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
-from holdfast.features.incident.settings import CaptureSettings
+from holdfast.features.incident.settings import CaptureSettings, IncidentPolicy, IncidentTimeoutSettings
 from holdfast.ha.observation import Observation
 from holdfast.postgres.volumes import is_empty
 from holdfast.system import schedule
@@ -47,6 +47,7 @@ class CaptureManager(CaptureHooks):
         """Raise ConfigurationError if the upload destination is invalid."""
         self._settings = settings = agent.settings
         self._timeouts = settings.timeouts
+        self._upload_interval_ms = settings.timeouts.get(IncidentTimeoutSettings).capture_upload_interval_ms
         self._node = settings.node.name
         self._collector = collector
         self._event_log = agent.event_log
@@ -77,7 +78,7 @@ class CaptureManager(CaptureHooks):
 
     def is_snapshot_due(self, o: Observation) -> bool:
         """Return True if ``capture.snapshot_command`` has yet to be started for this state of the data directory."""
-        is_enabled = bool(self._settings.get(CaptureSettings).snapshot_command) and o.policy.capture_timeout_s > 0
+        is_enabled = bool(self._settings.get(CaptureSettings).snapshot_command) and _get_timeout_s(o) > 0
         return is_enabled and self._snapshot_task is None and o.cluster_state is not None
 
     def start_snapshot(self, o: Observation, rule: str) -> None:
@@ -106,7 +107,7 @@ class CaptureManager(CaptureHooks):
 
         While the cluster needs this node, only a rewind or clone is preceded by a capture, of the essential files.
         """
-        if self._finished or o.cluster_state is None or o.policy.capture_timeout_s == 0:
+        if self._finished or o.cluster_state is None or _get_timeout_s(o) == 0:
             return False
         return trigger is not CaptureTrigger.START or not is_needed_by_cluster(o)
 
@@ -138,7 +139,7 @@ class CaptureManager(CaptureHooks):
     ) -> None:
         epoch = _get_epoch(o)
         essentials_only = self._essentials_only
-        wait_ms = self._timeouts.urgent_capture_timeout_ms if essentials_only else o.policy.capture_timeout_s * 1000
+        wait_ms = self._timeouts.urgent_capture_timeout_ms if essentials_only else _get_timeout_s(o) * 1000
         started_ms = monotonic_ms()
         if self._due_since_ms is None:
             self._due_since_ms = started_ms
@@ -194,7 +195,7 @@ class CaptureManager(CaptureHooks):
                 reason = str(error) or "timeout (policy capture_timeout_s)"
                 if monotonic_ms() + self._timeouts.capture_retry_interval_ms >= deadline_ms:
                     self._event_log.record("capture.upload_failed", epoch, rule, target=uploader.url, reason=reason)
-                    self._next_upload_ms = monotonic_ms() + self._timeouts.capture_upload_interval_ms
+                    self._next_upload_ms = monotonic_ms() + self._upload_interval_ms
                     return
             log.warning("capture.upload_failed", node=self._node, target=uploader.url, error=reason)
             report_progress("waiting for the upload destination", None)
@@ -232,7 +233,7 @@ class CaptureManager(CaptureHooks):
             return
         now_ms = monotonic_ms()
         if now_ms >= self._next_upload_ms:
-            self._next_upload_ms = now_ms + self._timeouts.capture_upload_interval_ms
+            self._next_upload_ms = now_ms + self._upload_interval_ms
             upload = partial(self._upload_pending, self._uploader)
             self._upload_task = asyncio.create_task(self._services.run_once(upload, "capture upload"))
 
@@ -248,7 +249,7 @@ class CaptureManager(CaptureHooks):
             "HOLDFAST_EPOCH": str(_get_epoch(o)),
             "HOLDFAST_DATA_DIR": str(data_dir),
         }
-        limit_s = min(settings.snapshot_timeout_s, o.policy.capture_timeout_s)
+        limit_s = min(settings.snapshot_timeout_s, _get_timeout_s(o))
         outcome = await run_command(settings.snapshot_command, variables, limit_s, self._timeouts.kill_timeout_ms)
         self._record_snapshot(outcome, o, rule)
 
@@ -280,7 +281,7 @@ class CaptureManager(CaptureHooks):
         self._schedule_upload()
         reason = detect_primary_failure(o, self._previous_observation)
         self._previous_observation = o
-        if reason is None or o.policy.capture_timeout_s == 0:
+        if reason is None or _get_timeout_s(o) == 0:
             return
         failure_kind = reason.partition(":")[0]
         self._last_diagnostics_ms = {
@@ -311,6 +312,10 @@ class CaptureManager(CaptureHooks):
         if symptoms := detect_symptoms(snapshot):
             details = encode_symptoms(symptoms)
             self._event_log.record("primary.symptoms_detected", epoch, None, reason=reason, symptoms=details)
+
+
+def _get_timeout_s(o: Observation) -> int:
+    return o.policy.get(IncidentPolicy).capture_timeout_s
 
 
 def _get_epoch(o: Observation) -> int:

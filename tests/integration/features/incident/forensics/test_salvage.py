@@ -431,7 +431,7 @@ async def test_salvage_that_progresses_outlasts_its_timeout(lab: Lab, monkeypatc
         await start(copy)
 
     monkeypatch.setattr(IsolatedCopy, "start", copy_slowly)
-    lost = await lose_transactions(lab, timeouts=Timeouts(salvage_timeout_ms=1000))
+    lost = await lose_transactions(lab, timeouts=Timeouts.model_validate({"salvage_timeout_ms": 1000}))
     assert lost.salvage is not None
     assert lost.salvage.notes == ()
 
@@ -455,7 +455,7 @@ async def test_salvage_server_that_hangs_in_a_query_does_not_prevent_rewind(
         await copy_tuples(reader, session, *arguments)
 
     monkeypatch.setattr(TupleReader, "_copy_tuples", suspend)
-    lost = await lose_transactions(lab, timeouts=Timeouts(salvage_timeout_ms=2000))
+    lost = await lose_transactions(lab, timeouts=Timeouts.model_validate({"salvage_timeout_ms": 2000}))
     assert "salvage made no progress" in get_notes(lost)
 
 

@@ -23,6 +23,7 @@ from holdfast.features.incident.lost.salvage.spool import Spool, TupleChange
 from holdfast.features.incident.lost.salvage.steps import SalvageStep, TransactionChanges, plan_salvage_steps
 from holdfast.features.incident.lost.salvage.tables import TupleReader
 from holdfast.features.incident.lost.types import RowChange, SalvagedTransaction, TableDefinition
+from holdfast.features.incident.settings import IncidentTimeoutSettings
 from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.control_file import ControlFile
@@ -89,7 +90,7 @@ class SalvageJob:
 
     async def _extract_while_advancing(self) -> str:
         """Return the reason for a failure, or an empty string."""
-        limit_ms = self._instance.timeouts.salvage_timeout_ms
+        limit_ms = self._instance.timeouts.get(IncidentTimeoutSettings).salvage_timeout_ms
         interval_s = min(limit_ms / 1000 / _SAMPLES_PER_TIMEOUT, _MAX_SAMPLE_INTERVAL_S)
         timeout = Wait(limit_ms / 1000, self._copy.list_pids)
         watcher = asyncio.create_task(self._watch(timeout, interval_s))

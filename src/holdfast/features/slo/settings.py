@@ -1,4 +1,4 @@
-"""Faults and schedules of game days."""
+"""Settings of game days: their faults and their schedule."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ import re
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
+
+from pydantic import field_validator
+
+from holdfast.core.config.extension import FeatureSettings
+from holdfast.core.config.validation import DynamicSettings, split_list
 
 _WEEKDAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _SCHEDULE: Final = re.compile(r"(?:([a-z,]+) )?([01]?[0-9]|2[0-3]):([0-5][0-9])(?::([0-5][0-9]))?")
@@ -49,3 +54,28 @@ class WeeklySchedule:
     def _list_near(self, now_ms: int) -> list[int]:
         days = range(now_ms // _DAY_MS - 7, now_ms // _DAY_MS + 8)
         return [day * _DAY_MS + self.time_of_day_ms for day in days if (day + _FIRST_WEEKDAY) % 7 in self.weekdays]
+
+
+class GameDayPolicy(DynamicSettings):
+    """Fields of the policy: game days."""
+
+    game_day_faults: tuple[GameDayFault, ...] = ()
+    """Faults that a game day may inject: a list of `switchover` and `crash`. Empty disables game days."""
+    game_day_schedule: str | None = None
+    """Time in UTC at which game days start, such as `Tue,Thu 10:00`, or `10:00` for every day."""
+
+    _split_faults = field_validator("game_day_faults", mode="before")(split_list)
+
+    @property
+    def active_game_day_schedule(self) -> str | None:
+        return self.game_day_schedule if self.game_day_faults else None
+
+    @field_validator("game_day_schedule")
+    @classmethod
+    def _validate_schedule(cls, text: str | None) -> str | None:
+        if text is not None:
+            WeeklySchedule.parse(text)
+        return text
+
+
+SETTINGS: Final = FeatureSettings(policy=GameDayPolicy)
