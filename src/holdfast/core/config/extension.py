@@ -60,7 +60,7 @@ def add_fields(select: Callable[[FeatureSettings], type[Section] | None]) -> Cal
 
 def _derive(model: type[SectionT], bases: list[type[Section]], fields: dict[str, Any]) -> type[SectionT]:
     """Return a subclass under the name of ``model``, by which pickle finds it. The last base's fields come first."""
-    parents = (*reversed(bases), model)
+    parents: tuple[type[Section], ...] = (*reversed(bases), model)
     derived = create_model(
         model.__name__, __base__=parents, __module__=model.__module__, __doc__=model.__doc__, **fields
     )

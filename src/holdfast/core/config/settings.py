@@ -638,7 +638,7 @@ class ClientSettings(ProcessSettings):
 
 
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
-FILE_MODELS = (
+FILE_MODELS: tuple[type[Section], ...] = (
     NodeSettings,
     WitnessSettings,
     ProxySettings,
