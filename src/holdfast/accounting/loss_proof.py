@@ -11,7 +11,7 @@ from holdfast.core.model.cluster_state import NO_QUORUM, Quorum, Region
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.formatting import pluralize
-from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.lost_transactions import LostTransactionReport, parse_commit_time_ms
 from holdfast.core.model.lsn import Lsn
 from holdfast.ha.candidate_selection import ChoiceReason
 
@@ -323,3 +323,14 @@ def _find_examined_epochs(events: Sequence[Event], reports: Sequence[LostTransac
         if leaders.get(report.timeline) == report.member.node and not served_between:
             examined.update(replaced_by)
     return examined
+
+
+def compute_loss_window_ms(committed_at: Sequence[str], onset_ms: float) -> int | None:
+    """Return the age of the oldest commit at ``onset_ms`` (Unix time), or None if it cannot be determined.
+
+    ``committed_at`` holds timestamps in PostgreSQL's format. The result is at least 1 ms: a commit after the onset
+    (clock skew, or a partitioned primary) is still lost.
+    """
+    times_ms = [parse_commit_time_ms(text) for text in committed_at]
+    known = [ms for ms in times_ms if ms is not None]
+    return max(1, round(onset_ms - min(known))) if known and len(known) == len(times_ms) else None

@@ -82,7 +82,8 @@ def renew(files: tuple[Path, ...], ca_dir: Path, days: int | None, as_json: bool
 
 
 def _write(files: Sequence[CertificateFile], ca_dir: Path, days: int | None, *, as_json: bool) -> None:
-    from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
+    from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS
+    from holdfast.system.security.pki import CertificateAuthority
 
     authority = CertificateAuthority.load(ca_dir)
     days = days or CERTIFICATE_VALIDITY_DAYS

@@ -36,7 +36,7 @@ from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.dcs.proxy_hosts import read_proxy_hosts
-from holdfast.features.backup.operations import read_backup_status
+from holdfast.features.backup.dcs_records import read_backup_status
 from holdfast.features.backup.summary import BackupStatus
 from holdfast.ha.components import describe_components
 from holdfast.ha.durability import is_async

@@ -17,6 +17,8 @@ PACKAGE: Final = "holdfast.features"
 
 Part = Literal["settings", "finding_codes", "routes", "agent", "background", "witness", "worker", "status"]
 """The modules through which a feature extends the core."""
+FeaturePart = Literal["incident_report", "restored_records"]
+"""The modules through which a feature extends another, which could not import it without a cycle."""
 
 
 class CommandTable(NamedTuple):
@@ -37,7 +39,7 @@ def import_features() -> tuple[ModuleType, ...]:
 
 
 @cache
-def import_parts(part: Part) -> tuple[ModuleType, ...]:
+def import_parts(part: Part | FeaturePart) -> tuple[ModuleType, ...]:
     """Return the module ``part`` of each feature that has one. The first call reads the disk."""
     names = (f"{feature.__name__}.{part}" for feature in import_features())
     return tuple(import_module(name) for name in names if find_spec(name) is not None)

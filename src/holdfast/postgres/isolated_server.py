@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Mapping, Sequence
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,18 +16,20 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.quoting import quote_identifier
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
+from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.disk import DiskExecutor
-from holdfast.system.files import write_atomically
+from holdfast.system.files import change_owner, make_directory, write_atomically
 from holdfast.system.priority import Subgroup
+from holdfast.system.threads import run_in_thread
 from holdfast.system.waiting import Wait
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
@@ -42,6 +47,26 @@ _ISOLATION_SETTINGS = {
 NO_CONNECTIONS_PATH = "/dev/null/connections-are-disabled"
 _NO_CONNECTIONS = {"PGSERVICE": "none", "PGSERVICEFILE": NO_CONNECTIONS_PATH}
 """libpq refuses every connection if it cannot read the service file (manual, "The Connection Service File")."""
+_SOCKET_PREFIX = "holdfast-restore-"
+MIN_PREPARED_TRANSACTIONS = 1000
+"""Replay needs a slot for every prepared transaction, and the source may have raised its limit since the backup."""
+REPLAY_SETTINGS = {
+    "hot_standby": "off",
+    "recovery_target_action": "promote",
+    "shared_buffers": "128MB",
+    "max_connections": "50",
+    "superuser_reserved_connections": "0",
+    "log_min_messages": "log",
+    "log_line_prefix": "",
+    "log_statement": "none",
+    "log_min_duration_statement": "-1",
+    "log_min_error_statement": "panic",
+    "lc_messages": "C",
+    "log_timezone": "UTC",
+    # Background workers of extensions, such as a job scheduler, must not act on a copy.
+    "max_worker_processes": "0",
+    "max_prepared_transactions": str(MIN_PREPARED_TRANSACTIONS),
+}
 _POLL_S = 0.02
 _SEVERITIES = ("FATAL: ", "PANIC: ")
 _REFUSED_LOGIN = "FATAL:  the database system is"
@@ -187,3 +212,47 @@ class IsolatedServer:
         self._sessions = {}
         for session in sessions.values():
             await session.close()
+
+
+@asynccontextmanager
+async def open_isolated_server(
+    installation: Installation, user: OsUser | None, work_dir: Path, data_dir: Path | None = None
+) -> AsyncIterator[IsolatedServer]:
+    """Yield a server that has not been started, and that owns ``work_dir``, which is emptied first and then removed.
+
+    ``data_dir`` is inside it by default, and is otherwise kept. Raises `HostEnvironmentError` for any `OSError`.
+    """
+    work_dir = await asyncio.to_thread(work_dir.resolve)
+    server = IsolatedServer("restore", installation, user, data_dir or work_dir / "data", work_dir, work_dir / "socket")
+    try:
+        await _clean_up(server)
+        make_directory(work_dir, user)
+        # A socket's path is limited to 107 bytes. The link lets a later run find the directory after a crash.
+        server.socket_dir = Path(tempfile.mkdtemp(prefix=_SOCKET_PREFIX, dir="/tmp"))
+        (work_dir / "socket").symlink_to(server.socket_dir)
+        change_owner(server.socket_dir, user)
+        yield server
+    except OSError as error:
+        raise HostEnvironmentError(
+            f"could not restore into {work_dir}: {error}. Check its space and permissions"
+        ) from error
+    finally:
+        await asyncio.shield(_clean_up(server))
+
+
+async def remove_leftovers(installation: Installation, work_dir: Path) -> None:
+    """Stop the server and remove the files that a killed restore left in ``work_dir``."""
+    await _clean_up(IsolatedServer("restore", installation, None, work_dir / "data", work_dir, work_dir))
+
+
+async def _clean_up(server: IsolatedServer) -> None:
+    await server.kill()
+    await run_in_thread(kill_programs_in, server.work_dir)
+    await run_in_thread(remove_work_directory, server.work_dir)
+
+
+def remove_work_directory(work_dir: Path) -> None:
+    """Remove the directory of a stopped `open_isolated_server`, and that of its socket. Blocks."""
+    socket_dir = (work_dir / "socket").resolve()
+    for directory in (*([socket_dir] if socket_dir.name.startswith(_SOCKET_PREFIX) else []), work_dir):
+        shutil.rmtree(directory, ignore_errors=True)

@@ -7,6 +7,7 @@ import struct
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Final
 
 import psutil
 
@@ -16,6 +17,8 @@ from holdfast.system.account import OsUser
 from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import make_directory, remove_durably, revoke_group_access, write_durably
 
+PATRONI_FILE: Final = "patroni.dynamic.json"
+PATRONI_FILES: Final = (PATRONI_FILE, "postgresql.base.conf")
 WORK_DIR = "pgsql_tmp.holdfast"
 """Holds staged and replaced files inside a directory. Base backups do not copy names with this prefix."""
 _INCARNATION_FILE = "holdfast.incarnation"

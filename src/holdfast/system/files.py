@@ -181,3 +181,13 @@ def try_reflink(original: int, copy: int) -> bool:
     except OSError:
         return False
     return True
+
+
+def change_owner(path: Path, user: OsUser | None) -> None:
+    """Give a file or a directory tree to ``user``, without following links. Blocks."""
+    if user is None:
+        return
+    for directory, subdirectories, files in os.walk(path, topdown=False):
+        for name in (*subdirectories, *files):
+            os.lchown(Path(directory, name), user.uid, user.gid)
+    os.lchown(path, user.uid, user.gid)

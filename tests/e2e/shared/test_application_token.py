@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 import psycopg
 import pytest
 
+from holdfast.accounting.lost_reports import read_lost_reports
 from holdfast.accounting.operations import find_outcome_by_token
 from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome
-from holdfast.features.incident.lost.operations import read_lost_reports
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.processes import kill_postgres
 from tests.e2e.shared.test_lost import walsender

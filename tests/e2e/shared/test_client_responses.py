@@ -9,12 +9,13 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from holdfast.accounting.client_responses import classify_responses
+from holdfast.accounting.lost_reports import read_lost_reports
 from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.outcome import TransactionOutcome
-from holdfast.features.incident.lost.operations import read_lost_reports, read_script
-from holdfast.features.incident.lost.responses import classify_responses
+from holdfast.features.incident.lost.operations import read_script
 from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.processes import kill_postgres

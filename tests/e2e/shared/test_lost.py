@@ -11,12 +11,8 @@ import psycopg
 import pytest
 
 from holdfast.accounting.loss_proof import remove_duplicates
-from holdfast.features.incident.lost.operations import (
-    drop_duplicate_reports,
-    read_lost_reports,
-    read_salvaged_rows,
-    read_script,
-)
+from holdfast.accounting.lost_reports import drop_duplicate_reports, read_lost_reports
+from holdfast.features.incident.lost.operations import read_salvaged_rows, read_script
 from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy

@@ -13,7 +13,8 @@ import pytest
 from holdfast.agent.background.interface import PROCESS_NAME
 from holdfast.api.requests import send_request
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.features.backup.operations import create_backup, list_jobs
+from holdfast.features.backup.dcs_records import list_jobs
+from holdfast.features.backup.operations import create_backup
 from holdfast.features.backup.types import BackupKind
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.incident.reconcile.queries import KeyedTable
-from holdfast.features.monitoring.advisor.explain import make_plan
+from holdfast.postgres.explain import make_plan
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live

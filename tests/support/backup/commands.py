@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 
-from holdfast.features.backup.operations import read_summary
+from holdfast.features.backup.dcs_records import read_summary
 from holdfast.features.backup.summary import BackupSummary
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast

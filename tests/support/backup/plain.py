@@ -8,9 +8,9 @@ import shutil
 from pathlib import Path
 
 from holdfast.features.backup.engines.programs import FETCHED_DIR
-from holdfast.features.backup.recovery import change_owner
 from holdfast.postgres.programs import run_executable
 from holdfast.system.account import resolve_os_user
+from holdfast.system.files import change_owner
 from tests.support.postgres.lab import Lab
 
 

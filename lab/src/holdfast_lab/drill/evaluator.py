@@ -10,13 +10,14 @@ from datetime import UTC, datetime
 import psycopg
 import structlog
 
+from holdfast.accounting.lost_reports import read_lost_reports
 from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_duration
 from holdfast.features.incident.analysis import build_incidents
-from holdfast.features.incident.lost.operations import read_loss_assessment, read_lost_reports
+from holdfast.features.incident.lost.operations import read_loss_assessment
 from holdfast.features.incident.phases import compute_phase_durations
 from holdfast_lab.drill.checks.history_checker import (
     STALL_MS,

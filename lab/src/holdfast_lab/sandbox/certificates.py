@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_durably
-from holdfast.system.security.pki import CA_VALIDITY_DAYS, CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
+from holdfast.system.security.pki import CA_VALIDITY_DAYS, CertificateAuthority
 from holdfast_lab.sandbox.layout import ETCD_NAME, LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
 
 

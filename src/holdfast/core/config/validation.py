@@ -20,6 +20,8 @@ CLASS_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,30}\z"
 ZONE_PATTERN: Final = r"\A[a-z0-9-]{0,31}\z"
 ROLE_PATTERN: Final = r"\A[A-Za-z_][A-Za-z0-9_$-]{0,62}\z"
 UPLOAD_URL_PATTERN: Final = r"\A(ssh|s3)://[^\s/]+(/\S*)?\z"
+CERTIFICATE_VALIDITY_DAYS: Final = 825
+"""The longest validity that all common TLS clients accept from a private CA."""
 HTTP_URL_PATTERN: Final = r"\Ahttps?://\S+\z"
 
 _PATTERN_MESSAGES: Final = {

@@ -64,6 +64,7 @@ from holdfast.postgres.config import (
 )
 from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.layout import PATRONI_FILES
 from holdfast.postgres.poll import poll_server
 from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.session import APPLICATION_NAME, format_error
@@ -368,7 +369,7 @@ class _NodeAdoption:
             plan.add(f"drop Patroni's unused member slots {', '.join(obsolete_slots)}", drop)
         if self.facts.patroni is not None:
             remove = partial(asyncio.to_thread, files.remove_patroni_files, layout)
-            plan.add(f"remove {' and '.join(files.PATRONI_FILES)} from the data directory", remove)
+            plan.add(f"remove {' and '.join(PATRONI_FILES)} from the data directory", remove)
         plan.add(f"publish the node's address, and create its state in {self.settings.node.state_dir}", self._register)
         plan.notes += [
             f"replication slot {slot.name} is kept, but Holdfast does not advance it or copy it to other nodes"

@@ -13,18 +13,16 @@ from typing import Final
 
 import tomlkit
 
-from holdfast.features.adopt.queries import PATRONI_FILE
 from holdfast.features.adopt.rules import RECOVERY_TARGETS, REPLICATION_SETTINGS
 from holdfast.features.adopt.types import ServerFacts
 from holdfast.postgres.config import CONF_FILE, STRIPPED_SETTINGS, quote_setting
-from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.layout import PATRONI_FILES, InstanceLayout
 from holdfast.postgres.overrides import format_redirection
 from holdfast.system.account import OsUser
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, remove_durably, write_durably
 
 CONFIG_FILES: Final = {"config_file": "postgresql.conf", "hba_file": "pg_hba.conf", "ident_file": "pg_ident.conf"}
-PATRONI_FILES: Final = (PATRONI_FILE, "postgresql.base.conf")
 LOCATION_SETTINGS: Final = ("data_directory", "hba_file", "ident_file", "external_pid_file")
 DROPPED_SETTINGS: Final = ("promote_trigger_file", "stats_temp_directory")
 """A trigger file would promote a standby outside an election. The directory is created by Debian's start script."""

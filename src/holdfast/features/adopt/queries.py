@@ -29,14 +29,13 @@ from holdfast.postgres.inventory import (
     UNLOGGED_DATABASES_QUERY,
     read_database_inventory,
 )
-from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.layout import PATRONI_FILE, InstanceLayout
 from holdfast.postgres.role_repair import password_matches
 from holdfast.postgres.session import DATABASE, UNTRACKED, connect, format_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.wal.timelines import list_timelines, locate_lsn, read_history
 from holdfast.system.waiting import Wait
 
-PATRONI_FILE: Final = "patroni.dynamic.json"
 WAIT_TIMEOUT_S: Final = 60
 _POLL_S: Final = 0.02
 _SESSION_SETTINGS: Final = {

@@ -14,7 +14,7 @@ from holdfast.core.model.errors import BackupError, RepositoryDamageError
 from holdfast.core.model.lsn import Lsn, is_on_history
 from holdfast.features.backup.planning import Archive, check_history
 from holdfast.features.backup.repository import CommittedHistory, Repository
-from holdfast.features.backup.types import find_damaged
+from holdfast.features.backup.types import StageCallback, find_damaged
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.wal.control_file import build_waldump_arguments
 from holdfast.postgres.wal.timelines import format_segment_name
@@ -24,8 +24,6 @@ from holdfast.system.threads import run_in_thread
 
 FetchSegment = Callable[[str, Path], Awaitable[bool]]
 """A source of segments, such as `PgBackRest.fetch_wal`."""
-StageCallback = Callable[[str, float], None]
-"""Receives the name of the current stage and its completed fraction, from 0 to 1."""
 
 _PARALLEL_FETCHES = 4
 _MAX_SEARCH_SEGMENTS = 16

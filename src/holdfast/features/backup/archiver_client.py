@@ -12,7 +12,7 @@ from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import TimelineHistory
 from holdfast.core.model.retention import RetentionSetting
 from holdfast.features.backup.archiver import ArchiverView
-from holdfast.features.backup.catalog import choose_version
+from holdfast.features.backup.cluster_choice import choose_version
 from holdfast.features.backup.repository import Repository, list_clusters, open_repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.types import ClusterIdentity, RepositoryRecord

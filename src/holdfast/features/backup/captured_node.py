@@ -13,13 +13,13 @@ from holdfast.core.model.capture import CaptureFileKind, CaptureManifest
 from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.lsn import Lsn, WalPosition
-from holdfast.features.backup.archived_wal import ArchivedWal, StageCallback, open_archived_wal, read_archive
+from holdfast.features.backup.archived_wal import ArchivedWal, open_archived_wal, read_archive
 from holdfast.features.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint, choose_backup
-from holdfast.features.backup.recovery import REPLAY_SETTINGS, Recovery, change_owner, open_isolated_server
+from holdfast.features.backup.recovery import Recovery
 from holdfast.features.backup.repository import CommittedHistory, Repository
-from holdfast.features.incident.capture.repository import FILES_DIR, decrypt_capture, verify_capture
+from holdfast.features.backup.types import StageCallback
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.isolated_server import REPLAY_SETTINGS, IsolatedServer, open_isolated_server
 from holdfast.postgres.layout import InstanceLayout, read_system_identifier
 from holdfast.postgres.process import Postmaster
 from holdfast.postgres.snapshots import compute_min_free_bytes, require_self_contained
@@ -28,6 +28,7 @@ from holdfast.postgres.wal.timelines import format_history_name, parse_segment_n
 from holdfast.system.account import OsUser
 from holdfast.system.directory_copy import copy_tree
 from holdfast.system.file_status import find_paths, path_exists
+from holdfast.system.files import change_owner
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
@@ -114,21 +115,6 @@ def has_data_files(capture: CaptureManifest) -> bool:
     """Return whether a capture has a complete copy of the data directory, apart from WAL."""
     needed = (CaptureFileKind.CONTROL, CaptureFileKind.STATE, CaptureFileKind.DATA)
     return capture.is_finished and not any(item.kind in needed for item in capture.omitted)
-
-
-def unpack_capture(directory: Path, identity_file: Path | None, work_dir: Path) -> tuple[CaptureManifest, Path]:
-    """Verify a capture, and return it with its readable data directory. Blocks, and raises `HoldfastError`."""
-    capture, problems = verify_capture(directory)
-    if problems:
-        raise BackupError(
-            f"capture {directory} is damaged: {problems[0].path}: {problems[0].message}. Download it again"
-        )
-    if not capture.encrypted_to:
-        return capture, directory / FILES_DIR / "data"
-    if identity_file is None:
-        raise ConfigurationError(f"capture {directory} is encrypted: name the private key with --identity")
-    decrypt_capture(directory, identity_file, work_dir / "decrypted")
-    return capture, work_dir / "decrypted" / "data"
 
 
 @asynccontextmanager

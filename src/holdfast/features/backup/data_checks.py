@@ -11,7 +11,7 @@ import psycopg
 from psycopg import sql
 
 from holdfast.core.model.errors import BackupError, RepositoryDamageError
-from holdfast.features.backup.archived_wal import StageCallback
+from holdfast.features.backup.types import StageCallback
 from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.inventory import bind_fetch
 from holdfast.postgres.isolated_server import IsolatedServer

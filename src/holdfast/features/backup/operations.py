@@ -1,11 +1,16 @@
-"""Operator functions for backups, which act through the DCS and the agents."""
+"""Operator functions for backups, most of which act through the DCS and the agents.
+
+Other features use backups through this module, which therefore also exports some names of its neighbors.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
 from types import NoneType
 from typing import TypeVar
 
@@ -19,21 +24,28 @@ from holdfast.core.config.timeouts import (
     DUMP_CATCH_UP_TIMEOUT_S,
     JOB_REQUEST_TIMEOUT_MS,
 )
-from holdfast.core.model.archive import ArchiveState
-from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
-    DcsUnavailableError,
-    StoredStateError,
 )
 from holdfast.core.model.json_record import get_adapter
-from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.features.backup import archive_rules
+from holdfast.features.backup.cluster_choice import open_cluster as open_cluster
+from holdfast.features.backup.dcs_records import list_jobs
+from holdfast.features.backup.dcs_records import read_summary as read_summary
+from holdfast.features.backup.engines.programs import find_pgbackrest_advice as find_pgbackrest_advice
+from holdfast.features.backup.engines.programs import find_pgbackrest_problem as find_pgbackrest_problem
+from holdfast.features.backup.planning import RestoreTarget
+from holdfast.features.backup.repository import CommittedHistory
+from holdfast.features.backup.repository import Repository as Repository
+from holdfast.features.backup.repository import open_repository as open_repository
 from holdfast.features.backup.rules import plan_expiry
-from holdfast.features.backup.summary import BackupListing, BackupStatus, BackupSummary, ExpiryPlan, build_status
+from holdfast.features.backup.segments import LocalWal, holds_segment
+from holdfast.features.backup.summary import BackupListing, ExpiryPlan
 from holdfast.features.backup.types import (
     JOB_PATH,
     LISTING_PATH,
@@ -44,8 +56,14 @@ from holdfast.features.backup.types import (
     JobKind,
     JobProgress,
     JobStatus,
+    StageCallback,
     VerificationRecord,
 )
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.wal.timelines import parse_history
+from holdfast.system.account import resolve_os_user
+from holdfast.system.threads import run_in_thread
 from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
@@ -109,12 +127,6 @@ async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: JobProgr
         if last is None or not last.is_finished:
             await wait.pause()
     return last
-
-
-async def list_jobs(cluster: ClusterClient) -> list[JobStatus]:
-    """Return the running jobs as they were when they started."""
-    snapshot = await cluster.dcs().list(DcsKeys(cluster.name).backup_jobs)
-    return [JobStatus.from_json(entry.value) for entry in snapshot.entries]
 
 
 async def _has_job(cluster: ClusterClient, repo: int) -> bool:
@@ -234,32 +246,6 @@ async def fetch_listing(cluster: ClusterClient, repo: int = 1) -> BackupListing:
     return await client.call("GET", LISTING_PATH, BackupListing.from_json, BackupError, timeout_ms, {"repo": str(repo)})
 
 
-async def read_summary(cluster: ClusterClient, repo: int = 1) -> BackupSummary | None:
-    """Return the summary in the DCS, or None if there is no readable one."""
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).repository_summary(repo))
-    with suppress(StoredStateError):
-        return None if entry is None else BackupSummary.from_json(entry.value)
-    return None
-
-
-async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None) -> BackupStatus | None:
-    """Describe the backups without contacting the repository; return None if the DCS is unavailable."""
-    try:
-        summary = await read_summary(cluster) or BackupSummary()
-        jobs = await list_jobs(cluster)
-        entry = await cluster.dcs().get(DcsKeys(cluster.name).archive)
-        stored = None if entry is None else ArchiveState.from_json(entry.value)
-        second_archive = None if primary is None else primary.second_archive
-        second_summary = None if second_archive is None else await read_summary(cluster, 2)
-    except (DcsUnavailableError, StoredStateError):
-        return None
-    archive = primary.archive if primary and primary.archive else stored
-    end_lsn = primary.position.lsn if primary and primary.position else None
-    now_ms = round(time.time() * 1000)
-    second = None if second_summary is None else build_status(second_summary, second_archive, end_lsn, (), now_ms)
-    return replace(build_status(summary, archive, end_lsn, jobs, now_ms), second=second)
-
-
 async def _find_primary(cluster: ClusterClient) -> str:
     """Return the leader in the cluster state. Its agent refuses a job if it is not the primary."""
     state = await cluster.read_cluster_state()
@@ -278,3 +264,50 @@ async def _find_standby(cluster: ClusterClient) -> str | None:
         if report and report.status is ServerStatus.STANDBY and report.streaming and report.isolation_reason is None
     ]
     return min(names, key=policy.is_promotable, default=None)
+
+
+async def complete_archive(
+    repository: Repository, locate: Callable[[int], Path], end: WalPosition, history: str, stopped_ms: int
+) -> str | None:
+    """Archive the WAL of a stopped server up to ``end``, and return the name of the first missing segment, if any.
+
+    ``locate`` returns the directory of the segment that ends at an LSN. ``history`` is the timeline's history file.
+    Raises `BackupError` and `OSError`.
+    """
+    size_bytes = repository.record.cluster.wal_segment_bytes
+    wal = LocalWal(locate(0), end, parse_history(history), size_bytes)
+    stored = await repository.read_archive_state({end.timeline, *(switch.timeline for switch in wal.history)})
+    state = None if stored is None else archive_rules.rebase_state(stored, end.timeline, wal.history, size_bytes)
+    if state is None or state.archived_lsn >= end.lsn:
+        return None
+    await repository.write_history(CommittedHistory(end.timeline, history))
+    archived = await repository.list_wal()
+    for lsn in range(state.archived_lsn, end.lsn, size_bytes):
+        path = locate(lsn + size_bytes) / wal.name_segment(lsn)
+        if path.name not in archived:
+            if not await run_in_thread(holds_segment, path, lsn, size_bytes):
+                # A rewind removes the old WAL. No gap is recorded, because another node may have the segment.
+                return path.name
+            await repository.engine.push_wal(path)
+        state = archive_rules.advance_state(state, size_bytes, is_lost=False)
+    await repository.write_archive_state(replace(state, archived_until_ms=stopped_ms))
+    return None
+
+
+@asynccontextmanager
+async def open_restored_copy(
+    repository: Repository, installation: Installation, work_dir: Path, progress: StageCallback
+) -> AsyncIterator[tuple[IsolatedServer, str, datetime | None]]:
+    """Restore the whole archive into ``work_dir``, which is removed afterwards.
+
+    Yields a server that cannot connect to another, the label of the backup, and the time of the last commit. Raises
+    `BackupError` and `HostEnvironmentError`.
+    """
+    from holdfast.features.backup.recovery import open_recovery  # the HA loop's process does not need it
+
+    async with open_recovery(repository, installation, resolve_os_user(None), work_dir, progress) as recovery:
+        plan = await recovery.plan(RestoreTarget())
+        recovery.server.may_connect = False
+        await recovery.restore_files(plan)
+        last_commit = (await recovery.replay(plan)).last_commit
+        yield recovery.server, plan.backup.label, last_commit

@@ -17,7 +17,6 @@ import os
 import re
 import shlex
 import shutil
-import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
@@ -35,21 +34,26 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.node_report import DEFAULT_DISK_LOW_BYTES
-from holdfast.features.backup.archived_wal import ArchivedWal, StageCallback, WalRecord, open_archived_wal, read_archive
+from holdfast.features.backup.archived_wal import ArchivedWal, WalRecord, open_archived_wal, read_archive
 from holdfast.features.backup.configuration import choose_version, list_versions, read_configuration
 from holdfast.features.backup.planning import RestorePlan, RestoreTarget
 from holdfast.features.backup.portable_settings import write_portable_settings
 from holdfast.features.backup.repository import Repository
 from holdfast.features.backup.tablespace_records import PAGE_BYTES, apply_patch, build_patch
 from holdfast.features.backup.targets import plan_restore
+from holdfast.features.backup.types import StageCallback
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.installation import Installation, require_installation
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.isolated_server import (
+    MIN_PREPARED_TRANSACTIONS,
+    REPLAY_SETTINGS,
+    IsolatedServer,
+    open_isolated_server,
+)
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import OWNERSHIP_CHECKS
-from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, merge_missing, read_tablespace_links
 from holdfast.postgres.wal.timelines import (
     find_timeline_at,
@@ -60,34 +64,14 @@ from holdfast.postgres.wal.timelines import (
 )
 from holdfast.system.account import OsUser
 from holdfast.system.file_status import is_symlink
-from holdfast.system.files import make_directory, write_atomically
+from holdfast.system.files import change_owner, make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
 CLAIM_PREFIX = "holdfast-restore-"
 """Start of the name of a file with which the caller may have marked an empty destination as its own."""
-_SOCKET_PREFIX = "holdfast-restore-"
 _PREFETCH_SEGMENTS = 8
 _RESERVE_BYTES = DEFAULT_DISK_LOW_BYTES
-_MIN_PREPARED_TRANSACTIONS = 1000
-"""Replay needs a slot for every prepared transaction, and the source may have raised its limit since the backup."""
-REPLAY_SETTINGS = {
-    "hot_standby": "off",
-    "recovery_target_action": "promote",
-    "shared_buffers": "128MB",
-    "max_connections": "50",
-    "superuser_reserved_connections": "0",
-    "log_min_messages": "log",
-    "log_line_prefix": "",
-    "log_statement": "none",
-    "log_min_duration_statement": "-1",
-    "log_min_error_statement": "panic",
-    "lc_messages": "C",
-    "log_timezone": "UTC",
-    # Background workers of extensions, such as a job scheduler, must not act on a copy.
-    "max_worker_processes": "0",
-    "max_prepared_transactions": str(_MIN_PREPARED_TRANSACTIONS),
-}
 _STALE_FILES = ("postmaster.pid", "standby.signal", "tablespace_map", "holdfast.incarnation")
 _SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 _CREATE_TABLESPACE = re.compile(r'CREATE (\d+) ".+"\Z', re.DOTALL)
@@ -255,7 +239,7 @@ class Recovery:
         return {
             **REPLAY_SETTINGS,
             "max_prepared_transactions": str(
-                max(required.get("max_prepared_transactions", 0), _MIN_PREPARED_TRANSACTIONS)
+                max(required.get("max_prepared_transactions", 0), MIN_PREPARED_TRANSACTIONS)
             ),
             "recovery_target_timeline": str(history.timeline),
             f"recovery_target_{kind}": str(value),
@@ -444,63 +428,12 @@ async def open_recovery(
             yield recovery
 
 
-@asynccontextmanager
-async def open_isolated_server(
-    installation: Installation, user: OsUser | None, work_dir: Path, data_dir: Path | None = None
-) -> AsyncIterator[IsolatedServer]:
-    """Yield a server that has not been started; see `open_recovery`."""
-    work_dir = await asyncio.to_thread(work_dir.resolve)
-    server = IsolatedServer("restore", installation, user, data_dir or work_dir / "data", work_dir, work_dir / "socket")
-    try:
-        await _clean_up(server)
-        make_directory(work_dir, user)
-        # A socket's path is limited to 107 bytes. The link lets a later run find the directory after a crash.
-        server.socket_dir = Path(tempfile.mkdtemp(prefix=_SOCKET_PREFIX, dir="/tmp"))
-        (work_dir / "socket").symlink_to(server.socket_dir)
-        change_owner(server.socket_dir, user)
-        yield server
-    except OSError as error:
-        raise HostEnvironmentError(
-            f"could not restore into {work_dir}: {error}. Check its space and permissions"
-        ) from error
-    finally:
-        await asyncio.shield(_clean_up(server))
-
-
 async def find_programs(repository: Repository, instance: Instance) -> Installation:
     """Return the node's installation that can restore a repository's backups. Raises `HoldfastError`."""
     major = repository.record.cluster.major
     if major == instance.installation.major:
         return instance.installation
     return await run_in_thread(require_installation, instance.settings, instance.state_dir, major)
-
-
-async def remove_leftovers(installation: Installation, work_dir: Path) -> None:
-    """Stop the server and remove the files that a killed restore left in ``work_dir``."""
-    await _clean_up(IsolatedServer("restore", installation, None, work_dir / "data", work_dir, work_dir))
-
-
-async def _clean_up(server: IsolatedServer) -> None:
-    await server.kill()
-    await run_in_thread(kill_programs_in, server.work_dir)
-    await run_in_thread(remove_work_directory, server.work_dir)
-
-
-def remove_work_directory(work_dir: Path) -> None:
-    """Remove the directory of a stopped `open_isolated_server`, and that of its socket. Blocks."""
-    socket_dir = (work_dir / "socket").resolve()
-    for directory in (*([socket_dir] if socket_dir.name.startswith(_SOCKET_PREFIX) else []), work_dir):
-        shutil.rmtree(directory, ignore_errors=True)
-
-
-def change_owner(path: Path, user: OsUser | None) -> None:
-    """Give a file or a directory tree to ``user``, without following links. Blocks."""
-    if user is None:
-        return
-    for directory, subdirectories, files in os.walk(path, topdown=False):
-        for name in (*subdirectories, *files):
-            os.lchown(Path(directory, name), user.uid, user.gid)
-    os.lchown(path, user.uid, user.gid)
 
 
 def _get_other_free(server: IsolatedServer, directory: Path) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,9 +14,11 @@ from psycopg import sql
 
 from holdfast.agent.bootstrap_request import REQUEST_FILE
 from holdfast.agent.config_service import COPY_FILE
-from holdfast.agent.persistent_state import STATE_FILE, IdGenerator, PersistentState, PersistentStateFile
+from holdfast.agent.first_node import register_first_node
+from holdfast.agent.persistent_state import STATE_FILE, IdGenerator
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import NodeSettings
+from holdfast.core.features import import_parts
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError, RepositoryDamageError
@@ -24,8 +26,6 @@ from holdfast.core.model.inventory import format_names
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.features.adopt.files import PATRONI_FILES
-from holdfast.features.backup.archived_wal import StageCallback
 from holdfast.features.backup.configuration import (
     StoredConfiguration,
     choose_version,
@@ -37,7 +37,7 @@ from holdfast.features.backup.planning import RestorePlan, RestoreTarget
 from holdfast.features.backup.recovery import CLAIM_PREFIX, Recovery, open_recovery
 from holdfast.features.backup.repository import Repository
 from holdfast.features.backup.restored_configuration import ConfigurationInstaller, adapt_policy, convert_backup_files
-from holdfast.features.migrate.restored_records import select_records
+from holdfast.features.backup.types import StageCallback
 from holdfast.postgres.config import (
     REPLICATION_ROLE,
     read_secret,
@@ -48,12 +48,11 @@ from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.layout import WORK_DIR, InstanceLayout
+from holdfast.postgres.layout import PATRONI_FILES, WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
-from holdfast.system.account import refuse_root, refuse_root_on_installed_host
 from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import lock_exclusively, make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
@@ -140,12 +139,6 @@ def _list_changes(before: StoredConfiguration, after: StoredConfiguration) -> li
         return {*files.effective.items(), *others.items()}
 
     return sorted({name for name, _ in flatten(before) ^ flatten(after)})
-
-
-def require_agent_user(config: Path, settings: NodeSettings) -> None:
-    """Raise `ConfigurationError` if root would act on files that the agent's user can change, or could not read."""
-    refuse_root(config, settings.node.state_dir)
-    refuse_root_on_installed_host()
 
 
 def check_destination(request: RestoreRequest) -> None:
@@ -242,7 +235,7 @@ async def _recover(
     notes, prepared_count = await _detach_from_source(server, request.settings)
     await server.shut_down()
     entries = await _install_configuration(instance, request.settings, stored, prepared_count, notes)
-    entries |= await _select_migration_records(recovery.repository, plan, position.end.lsn, notes)
+    entries |= await _select_records(recovery.repository, plan, position.end.lsn, notes)
     result = await run_program(server.installation, ["initdb", "--sync-only", "-D", str(server.data_dir)], server.user)
     if result.status != 0:
         raise HostEnvironmentError(f"could not sync {server.data_dir} to disk: {result.last_error}")
@@ -343,10 +336,8 @@ async def _install_configuration(
     return entries
 
 
-async def _select_migration_records(
-    repository: Repository, plan: RestorePlan, end_lsn: Lsn, notes: list[str]
-) -> dict[str, str]:
-    """Return the DCS records of the migrations that the data contains, and append to ``notes``."""
+async def _select_records(repository: Repository, plan: RestorePlan, end_lsn: Lsn, notes: list[str]) -> dict[str, str]:
+    """Return the DCS records of other features that match the restored data, and append to ``notes``."""
     versions = await list_versions(repository)
     current = find_version_at(versions, plan.archive.history, end_lsn)
     later = [version for version in versions if version.lsn > end_lsn and (current is None or version > current)]
@@ -357,33 +348,12 @@ async def _select_migration_records(
         except RepositoryDamageError as error:
             copies.append({})
             notes.append(f"check `holdfast migrate status` before any migration, as it may be incomplete: {error}")
-    entries, unfinished = select_records(copies[0], copies[1:], end_lsn)
-    notes += unfinished
+    entries = dict[str, str]()
+    for part in import_parts("restored_records"):
+        selected, own_notes = part.select_records(copies[0], copies[1:], end_lsn)
+        entries |= selected
+        notes += own_notes
     return entries
-
-
-async def register_first_node(
-    cluster: str,
-    instance: Instance,
-    timeline: int,
-    cluster_id: str | None = None,
-    entries: Mapping[str, str] | None = None,
-) -> None:
-    """Give the node a new identity, and ask its agent to create the cluster on the data directory's timeline.
-
-    The agent first writes ``entries`` to the DCS, below the cluster's prefix.
-    """
-    cluster_id = cluster_id or IdGenerator().new_cluster_id()
-    incarnation = IdGenerator().new_incarnation()
-    state_dir = instance.state_dir
-    instance.layout.set_incarnation(incarnation)
-    for stale in (instance.layout.standby_record, instance.layout.incomplete_marker):
-        remove_durably(stale)
-    state = PersistentState(
-        cluster, cluster_id, 0, incarnation, first_epoch=timeline, first_entries=tuple((entries or {}).items())
-    )
-    await PersistentStateFile(state_dir, instance.disk, instance.timeouts.stop_timeout_ms).save(state)
-    write_durably(state_dir / REQUEST_FILE, b"", None)
 
 
 def _read_passwords(settings: NodeSettings) -> dict[str, str]:

@@ -11,7 +11,6 @@ from holdfast.core.model.errors import BackupError, HoldfastError
 from holdfast.features.backup.archived_wal import open_archived_wal, read_archive
 from holdfast.features.backup.archiver import Archiver, ArchivingAgent
 from holdfast.features.backup.planning import Archive, RestoreTarget, choose_backup
-from holdfast.features.backup.recovery import change_owner
 from holdfast.features.backup.repository import Repository
 from holdfast.features.backup.settings import BackupPolicy
 from holdfast.features.backup.types import BackupRecord
@@ -21,7 +20,7 @@ from holdfast.postgres.programs import run_program
 from holdfast.postgres.rejoin import ProgressCallback
 from holdfast.postgres.volumes import is_empty, remove_entry
 from holdfast.postgres.wal.timelines import format_history_name, write_placeholders
-from holdfast.system.files import make_directory, write_atomically
+from holdfast.system.files import change_owner, make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
 
 _BATCH_SEGMENTS = 16

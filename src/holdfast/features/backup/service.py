@@ -42,7 +42,7 @@ from holdfast.features.backup.configuration_recorder import ConfigurationRecorde
 from holdfast.features.backup.engines.programs import find_pgbackrest_problem
 from holdfast.features.backup.jobs import JobRunner
 from holdfast.features.backup.metrics import BACKUP_METRICS
-from holdfast.features.backup.recovery import find_programs, remove_leftovers
+from holdfast.features.backup.recovery import find_programs
 from holdfast.features.backup.repository import NewVersionError, Repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.summary import Attempts, BackupListing, BackupSummary, EarlierVersion, ExpiryPlan
@@ -59,6 +59,7 @@ from holdfast.features.backup.types import (
 )
 from holdfast.features.backup.verification import verify_backup
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.isolated_server import remove_leftovers
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.wal.timelines import find_upgrade_timeline
 from holdfast.system import schedule

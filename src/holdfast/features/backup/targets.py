@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from holdfast.core.model.errors import BackupError, RepositoryDamageError
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.backup.archived_wal import ArchivedWal, StageCallback, WalRecord
+from holdfast.features.backup.archived_wal import ArchivedWal, WalRecord
 from holdfast.features.backup.planning import (
     Archive,
     RecoverableWindow,
@@ -20,7 +20,7 @@ from holdfast.features.backup.planning import (
     describe_end,
     find_recoverable_windows,
 )
-from holdfast.features.backup.types import BackupRecord
+from holdfast.features.backup.types import BackupRecord, StageCallback
 from holdfast.postgres.wal.timelines import find_timeline_at
 
 _TRANSACTION_END = re.compile(r"(?P<kind>COMMIT|ABORT)(?:_PREPARED (?P<xid>\d+):)? (?P<time>[\d-]+ [\d:.]+) UTC")

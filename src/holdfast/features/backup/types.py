@@ -211,3 +211,7 @@ class BackupRequest:
     name: str | None = None
     is_scheduled: bool = False
     may_recreate_repository: bool = False
+
+
+StageCallback = Callable[[str, float], None]
+"""Receives the name of the current stage and its completed fraction, from 0 to 1."""

@@ -14,13 +14,13 @@ from holdfast.core.model.errors import BackupError, HoldfastError, HostEnvironme
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.core.model.session_options import LOGIN_TRIGGER_MAJOR
-from holdfast.features.backup.archived_wal import InvalidWalError, StageCallback
+from holdfast.features.backup.archived_wal import InvalidWalError
 from holdfast.features.backup.configuration import check_configuration
 from holdfast.features.backup.data_checks import check_data
 from holdfast.features.backup.planning import Archive, RestoreTarget, choose_backup, find_recoverable_windows
 from holdfast.features.backup.recovery import Recovery, open_recovery
 from holdfast.features.backup.repository import Repository
-from holdfast.features.backup.types import BackupRecord, VerificationRecord
+from holdfast.features.backup.types import BackupRecord, StageCallback, VerificationRecord
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.wal.timelines import format_history_name

@@ -21,11 +21,9 @@ from holdfast.core.model.event import Event
 from holdfast.features.cdc.operations import list_slots_at_risk
 from holdfast.features.console.etcd_members import read_etcd_members
 from holdfast.features.console.sessions import LatestSessions
-from holdfast.features.incident.operations import read_incident_log
-from holdfast.features.monitoring.activity.operations import read_activity, read_activity_before
-from holdfast.features.monitoring.checks.operations import collect_findings
-from holdfast.features.monitoring.statements.operations import read_statements
-from holdfast.features.monitoring.statements.types import StatementOrder
+from holdfast.features.incident.operations import read_incident_log, render_report
+from holdfast.features.monitoring.operations import collect_findings, read_activity, read_statements
+from holdfast.features.monitoring.types import StatementOrder
 from holdfast.features.slo.operations import read_slo_report
 
 MAX_ROWS: Final = 10
@@ -108,12 +106,8 @@ def _find_start_ms(events: Sequence[Event]) -> float | None:
 
 
 async def _render_report(cluster: ClusterClient, number: int) -> object:
-    from holdfast.features.incident.report import render_incident_html
-
     log = await read_incident_log(cluster, with_config=False)  # `GET /config` needs the operator right
-    incident = log.get_incident(number)
-    activity = await read_activity_before(cluster, incident.history)
-    return render_incident_html(incident, log.cluster, log.get_lost_reports(incident), log.objectives, activity)
+    return await render_report(cluster, log, log.get_incident(number))
 
 
 async def _read_activity(cluster: ClusterClient, since_s: int, until_s: int) -> object:

@@ -9,8 +9,8 @@ from typing import Any
 
 from holdfast.api.client import ClusterClient
 from holdfast.core.config.timeouts import CONSOLE_NODE_WAIT_S, CONSOLE_RETENTION_S
-from holdfast.features.monitoring.activity.operations import merge_sessions, read_current_sessions
-from holdfast.features.monitoring.activity.types import CurrentSessions
+from holdfast.features.monitoring.operations import merge_sessions, read_current_sessions
+from holdfast.features.monitoring.types import CurrentSessions
 
 
 class LatestSessions:

@@ -27,7 +27,7 @@ from holdfast.core.config.validation import Section
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.formatting import format_bytes
-from holdfast.features.monitoring.response.disk_rules import needs_growth, plan_growth
+from holdfast.core.model.volume_growth import needs_growth, plan_growth
 from holdfast.system import helper_client
 from holdfast.system.commands import run_command
 from holdfast.system.files import write_if_changed

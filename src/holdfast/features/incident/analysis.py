@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from holdfast.accounting.attribution import Attribution, attribute_transactions
 from holdfast.accounting.loss_proof import (
     assess_losses,
+    compute_loss_window_ms,
     describe_lost_commits,
     find_durability_exceptions,
     remove_duplicates,
@@ -280,9 +281,7 @@ def _assess_data_loss(
     # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
     local = [t for a in replaced if not was_synchronous(a, events) for t in a.possibly_acknowledged]
     committed_at = [t.committed_at for t in local]
-    loss_window_ms = (
-        0 if assessment.nothing_lost else slo_impact.compute_loss_window_ms(committed_at, history.began_at_ms)
-    )
+    loss_window_ms = 0 if assessment.nothing_lost else compute_loss_window_ms(committed_at, history.began_at_ms)
     return slo_impact.DataLoss(
         assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms, assessment.responses
     )

@@ -5,20 +5,25 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
+from holdfast.accounting.lost_reports import read_lost_reports
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
 from holdfast.cluster.failover_history import split_by_failover
 from holdfast.core.config.policy import Policy
+from holdfast.core.features import import_parts
+from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.core.model.errors import BackupError, ConfigurationError, DcsUnavailableError
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.analysis import Incident, build_incidents
-from holdfast.features.incident.lost.operations import read_lost_reports
+from holdfast.features.incident.capture.repository import FILES_DIR, decrypt_capture, verify_capture
 from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.slo_impact import ServiceObjectives
+from holdfast.features.incident.types import ReportSection
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,3 +85,31 @@ def get_objectives(policy: Policy) -> ServiceObjectives:
         policy.get(IncidentPolicy).objective_rpo_ms,
         policy.objective_window_days,
     )
+
+
+def unpack_capture(directory: Path, identity_file: Path | None, work_dir: Path) -> tuple[CaptureManifest, Path]:
+    """Verify a capture, and return it with its readable data directory. Blocks, and raises `HoldfastError`."""
+    capture, problems = verify_capture(directory)
+    if problems:
+        raise BackupError(
+            f"capture {directory} is damaged: {problems[0].path}: {problems[0].message}. Download it again"
+        )
+    if not capture.encrypted_to:
+        return capture, directory / FILES_DIR / "data"
+    if identity_file is None:
+        raise ConfigurationError(f"capture {directory} is encrypted: name the private key with --identity")
+    decrypt_capture(directory, identity_file, work_dir / "decrypted")
+    return capture, work_dir / "decrypted" / "data"
+
+
+async def read_report_sections(cluster: ClusterClient, incident: Incident) -> list[ReportSection]:
+    """Return the sections that other features add to the report of an incident."""
+    return [await part.read_section(cluster, incident) for part in import_parts("incident_report")]
+
+
+async def render_report(cluster: ClusterClient, log: IncidentLog, incident: Incident) -> str:
+    """Return the report of an incident as a self-contained HTML page."""
+    from holdfast.features.incident.report import render_incident_html  # loads jinja2
+
+    sections = await read_report_sections(cluster, incident)
+    return render_incident_html(incident, log.cluster, log.get_lost_reports(incident), log.objectives, sections)

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from markupsafe import Markup
+
 from holdfast import __version__
 from holdfast.accounting.attribution import Attribution
 from holdfast.accounting.loss_proof import remove_duplicates
@@ -21,8 +23,7 @@ from holdfast.features.incident.outage import OutageBasis
 from holdfast.features.incident.phases import PHASE_END_EVENTS
 from holdfast.features.incident.playbook import StepState
 from holdfast.features.incident.slo_impact import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
-from holdfast.features.monitoring.activity.report import render_activity_html, render_activity_markdown
-from holdfast.features.monitoring.activity.types import ActivityReport
+from holdfast.features.incident.types import ReportSection
 from holdfast.system.html.page import (
     compile_template,
     format_date,
@@ -89,7 +90,7 @@ def render_incident_html(
     cluster: str,
     lost_reports: Sequence[LostTransactionReport] = (),
     objectives: ServiceObjectives | None = None,
-    activity: ActivityReport | None = None,
+    sections: Sequence[ReportSection] = (),
 ) -> str:
     """Render a self-contained HTML page. ``lost_reports`` must belong to this incident."""
     phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
@@ -110,7 +111,7 @@ def render_incident_html(
         script=script,
         script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
         uplot_css=read_uplot_stylesheet(),
-        activity=render_activity_html(activity),
+        sections=[Markup(section.html) for section in sections],
         changes_head=_CHANGES_HEADER,
         changes=_build_change_rows(incident),
         changes_period_h=CHANGES_PERIOD_H,
@@ -131,7 +132,7 @@ def render_incident_markdown(
     cluster: str,
     lost_reports: Sequence[LostTransactionReport] = (),
     objectives: ServiceObjectives | None = None,
-    activity: ActivityReport | None = None,
+    sections: Sequence[ReportSection] = (),
 ) -> str:
     """Render the same content as `render_incident_html` in Markdown."""
     began = to_datetime(incident.history.began_at_ms)
@@ -161,7 +162,7 @@ def render_incident_markdown(
         "",
         *_render_class_table(incident, objectives),
         *(("## Possible causes", "", *_render_causes(incident), "") if incident.has_failure else ()),
-        *render_activity_markdown(activity),
+        *(line for section in sections for line in section.markdown_lines),
         "## Recent configuration changes",
         "",
         *(_render_table(_CHANGES_HEADER, _build_change_rows(incident)) if incident.changes else [_NO_CHANGES_TEXT]),

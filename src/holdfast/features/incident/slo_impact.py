@@ -11,7 +11,6 @@ from pydantic import JsonValue
 from holdfast.api.monitoring.error_budget import DAY_MS
 from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.formatting import format_count, format_duration
-from holdfast.core.model.lost_transactions import parse_commit_time_ms
 
 CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "error budget used")
 _COUNTER_NAMES: Final = frozenset(("held", "refused", "unknown", "rolled_back", "longest_ms"))
@@ -114,17 +113,6 @@ def sum_impact_by_class(reports: Iterable[JsonValue]) -> tuple[ClassImpact, ...]
                 max(total.longest_ms, current.longest_ms),
             )
     return tuple(totals[name] for name in sorted(totals))
-
-
-def compute_loss_window_ms(committed_at: Sequence[str], onset_ms: float) -> int | None:
-    """Return the age of the oldest commit at ``onset_ms`` (Unix time), or None if it cannot be determined.
-
-    ``committed_at`` holds timestamps in PostgreSQL's format. The result is at least 1 ms: a commit after the onset
-    (clock skew, or a partitioned primary) is still lost.
-    """
-    times_ms = [parse_commit_time_ms(text) for text in committed_at]
-    known = [ms for ms in times_ms if ms is not None]
-    return max(1, round(onset_ms - min(known))) if known and len(known) == len(times_ms) else None
 
 
 def compute_slo_impact(

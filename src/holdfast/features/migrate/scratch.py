@@ -21,11 +21,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.features.backup.recovery import open_isolated_server
 from holdfast.features.migrate.session import MigrationSession
 from holdfast.features.migrate.types import PREFIX, MigrationRefusedError
 from holdfast.postgres.installation import find_installation
-from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.isolated_server import IsolatedServer, open_isolated_server
 from holdfast.postgres.programs import run_executable, run_program
 from holdfast.system.account import resolve_os_user
 

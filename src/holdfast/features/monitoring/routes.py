@@ -6,6 +6,7 @@ from typing import Final
 
 from holdfast.api.openapi import Operation, RequestResult
 from holdfast.api.service import Route
+from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
 from holdfast.features.monitoring.activity.types import (
     HISTORY_PATH,
     RECENT_PATH,
@@ -15,7 +16,6 @@ from holdfast.features.monitoring.activity.types import (
     StopRequest,
 )
 from holdfast.features.monitoring.checks.types import SCHEDULED_CHECKS_PATH, ScheduledResults
-from holdfast.features.monitoring.doctor.types import HOST_FACTS_PATH, HostFacts
 from holdfast.features.monitoring.response.types import EVIDENCE_PATH, NodeEvidence
 from holdfast.features.monitoring.statements.types import STATEMENTS_PATH, ClusterStatements
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from holdfast.accounting.loss_proof import find_failed_analyses
+from holdfast.accounting.lost_reports import drop_duplicate_reports, read_lost_reports
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.types import Progress
@@ -30,7 +31,6 @@ from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.features.cdc.types import SLOTS_PATH, SlotsReport
-from holdfast.features.incident.lost.operations import drop_duplicate_reports, read_lost_reports
 from holdfast.features.region.preflight import find_refusals
 from holdfast.features.region.rules import find_unlisted_clones
 from holdfast.features.region.types import RegionResult, RegionView

@@ -18,8 +18,8 @@ from holdfast.cluster.proxy_warnings import parse_findings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.features.monitoring.doctor.types import HOST_FACTS_PATH, HostFacts
 from holdfast.features.region.types import CHECK_PATH, NodeCheck
 
 _TIMEOUT_MS = RegionCommandTimeouts.request_timeout_ms

@@ -18,7 +18,7 @@ from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES, Findi
 from holdfast.features.backup.types import JobStatus
 from holdfast.features.cdc.operations import list_slots_at_risk
 from holdfast.features.incident.operations import read_incident_log
-from holdfast.features.incident.outage import OutageBasis
+from holdfast.features.incident.types import OutageBasis
 from holdfast.features.slo.operations import read_slo_report
 from holdfast.features.slo.rules import evaluate_game_day
 from holdfast.features.slo.settings import GameDayFault

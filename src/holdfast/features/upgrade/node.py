@@ -22,7 +22,6 @@ from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.session_options import SAFE_SEARCH_PATH
-from holdfast.features.backup.recovery import REPLAY_SETTINGS, open_isolated_server
 from holdfast.features.upgrade import rules
 from holdfast.features.upgrade.inspection import COPY_ROLE, read_installation
 from holdfast.features.upgrade.types import DatabaseFacts, InstallationFacts, ServerFacts
@@ -31,7 +30,7 @@ from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.config import REPLICATION_ROLE, quote_setting, read_secret
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.isolated_server import REPLAY_SETTINGS, IsolatedServer, open_isolated_server
 from holdfast.postgres.programs import ProgramResult, run_executable, run_program
 from holdfast.postgres.session import format_error
 from holdfast.postgres.temporary_directories import kill_programs_in

@@ -18,12 +18,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.files import make_directory, write_durably
 
 CA_VALIDITY_DAYS: Final = 3650
-CERTIFICATE_VALIDITY_DAYS: Final = 825
-"""The longest validity that all common TLS clients accept from a private CA."""
 _CLOCK_SKEW: Final = timedelta(hours=1)
 _MAX_COMMON_NAME_BYTES: Final = 64
 

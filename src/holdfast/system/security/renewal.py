@@ -8,11 +8,12 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
 from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import open_atomically, sync_directory
-from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority, IssuedCertificate
+from holdfast.system.security.pki import CertificateAuthority, IssuedCertificate
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,12 +15,12 @@ import pytest
 from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.lsn import WalPosition
 from holdfast.features.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
-from holdfast.features.backup.recovery import open_isolated_server
 from holdfast.features.backup.repository import list_clusters
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.verification import verify_backup
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
+from holdfast.postgres.isolated_server import open_isolated_server
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.volumes import remove_entry

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.features.backup.recovery import open_isolated_server
 from holdfast.features.upgrade.local.directories import FINAL_WAL_DIR
 from holdfast.features.upgrade.local.types import Stage
+from holdfast.postgres.isolated_server import open_isolated_server
 from holdfast.system.account import resolve_os_user
 from holdfast.system.waiting import Wait
 from holdfast_lab.sandbox.cluster import LocalCluster

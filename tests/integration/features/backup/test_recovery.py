@@ -20,7 +20,6 @@ from holdfast.core.model.capture import CaptureRequest, CaptureTrigger
 from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.planning import RestoreTarget
-from holdfast.features.backup.recovery import change_owner
 from holdfast.features.backup.repository import CommittedHistory
 from holdfast.features.backup.types import BackupRecord
 from holdfast.features.backup.verification import verify_backup
@@ -28,7 +27,7 @@ from holdfast.features.incident.capture.inventory import CaptureWalRange
 from holdfast.features.incident.capture.repository import verify_capture
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker
 from holdfast.features.incident.settings import CaptureSettings
-from holdfast.system.files import make_directory
+from holdfast.system.files import change_owner, make_directory
 from holdfast_lab.drill.hosts import probes
 from tests.support.backup.plain import list_files
 from tests.support.backup.source import Source, ignore, start_restore

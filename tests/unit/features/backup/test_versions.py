@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.errors import BackupError
-from holdfast.features.backup.catalog import choose_cluster
+from holdfast.features.backup.cluster_choice import choose_cluster
 from holdfast.features.backup.rules import DAY_MS, plan_expiry
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store

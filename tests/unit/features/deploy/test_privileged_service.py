@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from holdfast.core.config.settings import NodeSettings, parse_settings
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.volume_growth import plan_growth
 from holdfast.features.backup.commands.restore import restore
 from holdfast.features.deploy.privileged_service import Helper, HelperSettings
 from holdfast.features.incident.commands.snapshot import btrfs_snapshot
-from holdfast.features.monitoring.response.disk_rules import plan_growth
 from holdfast.features.monitoring.response.volumes import check_hooks
 from holdfast.postgres.snapshots import select_expired
 from holdfast.system import helper_client

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from pydantic import JsonValue
 
+from holdfast.accounting.loss_proof import compute_loss_window_ms
 from holdfast.features.incident.slo_impact import (
     CLASS_TABLE_HEADER,
     ClassImpact,
     DataLoss,
     ServiceObjectives,
     build_class_rows,
-    compute_loss_window_ms,
     compute_slo_impact,
     describe_slo_impact,
     sum_impact_by_class,

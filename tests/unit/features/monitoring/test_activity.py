@@ -15,7 +15,6 @@ from holdfast.cluster.failover_history import FailoverHistory
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.monitoring.activity import operations
 from holdfast.features.monitoring.activity.history import build_report, choose_steps
-from holdfast.features.monitoring.activity.report import render_activity_html, render_activity_markdown
 from holdfast.features.monitoring.activity.store import SIZE_MAX_BYTES, SLOT_BYTES, ActivityStore, decode_slots
 from holdfast.features.monitoring.activity.types import (
     ActivityInterval,
@@ -24,6 +23,7 @@ from holdfast.features.monitoring.activity.types import (
     SampledSession,
     SampleGap,
 )
+from holdfast.features.monitoring.incident_report import render_activity_html, render_activity_markdown
 
 DAY_S = 86_400
 BLOCKER = SampledSession("n1:7:a", 7, "app", "shop", "<img>", "idle in transaction", "", "LOCK orders", 5000)

@@ -18,9 +18,8 @@ from typing import Any, Final, Literal
 
 from holdfast.api.requests import send_request
 from holdfast.core.model.archive import ArchiveState
-from holdfast.features.backup.recovery import open_isolated_server
 from holdfast.postgres.installation import find_installation
-from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.isolated_server import IsolatedServer, open_isolated_server
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import write_durably
 from holdfast_lab.drill.adoption.hosts import wait_for

@@ -13,6 +13,7 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from holdfast.accounting.lost_reports import drop_duplicate_reports, read_lost_reports
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.lost import operations
 from holdfast.features.incident.lost.salvage.script import TRUST_OPTION
@@ -130,7 +131,7 @@ def _format_truncated(rows: Counter[tuple[object, ...]]) -> str:
 def describe_incomplete_salvage(reports: list[LostTransactionReport]) -> list[str]:
     """Return a problem for each incomplete report that the operator needs, because no other report supersedes it."""
     problems = []
-    for report in operations.drop_duplicate_reports(reports):
+    for report in drop_duplicate_reports(reports):
         if report.client_transactions and (report.salvage is None or not report.salvage.is_complete):
             notes = "salvage was not attempted" if report.salvage is None else "; ".join(report.salvage.notes)
             problems.append(f"salvage on {report.member.node} is incomplete: {notes}")
@@ -185,14 +186,14 @@ class LossVerifier:
 
     async def verify(self, lost: Sequence[WriteId]) -> LostTransactionStats:
         """Compare the reports, run their scripts and check the rows. Raises `psycopg.Error` or `HoldfastError`."""
-        reports, unresponsive = await operations.read_lost_reports(self._source)
+        reports, unresponsive = await read_lost_reports(self._source)
         if unresponsive:
             self.problems.append(f"could not get lost transaction reports from {', '.join(unresponsive)}")
         for report in reports:
             self.evidence.append(f"{report.member.node} reports {len(report.client_transactions)} lost transactions")
         self.problems += describe_incomplete_salvage(reports)
         rows: dict[TransactionKey, list[operations.SalvagedRow]] = defaultdict(list)
-        for report in operations.drop_duplicate_reports(reports):
+        for report in drop_duplicate_reports(reports):
             timelines = {t.xid: report.get_timeline(t) for t in report.transactions}
             for row in await operations.read_salvaged_rows(self._source, report):
                 rows[timelines[row.xid], row.xid].append(row)
@@ -264,7 +265,7 @@ class LossVerifier:
         lost: Sequence[WriteId],
     ) -> int:
         """Run the salvage scripts and return the number of rows that are still missing or different."""
-        salvaged = [a for a in operations.drop_duplicate_reports(list(reports)) if a.salvage is not None]
+        salvaged = [a for a in drop_duplicate_reports(list(reports)) if a.salvage is not None]
         everything = Selection(included=frozenset(t.xid for a in salvaged for t in a.client_transactions))
         await self._run_script(await operations.read_script(self._source, salvaged, everything))
         await connection.execute("SET search_path = pg_catalog")

@@ -8,10 +8,9 @@ from pathlib import Path
 import structlog
 
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
-from holdfast.features.incident.operations import IncidentLog, read_incident_log
+from holdfast.features.incident.operations import IncidentLog, read_incident_log, read_report_sections
 from holdfast.features.incident.outage import Outage, OutageBasis
 from holdfast.features.incident.report import render_incident_html
-from holdfast.features.monitoring.activity.operations import read_activity_before
 from holdfast.system.html.page import write_report_file
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.hosts.cluster import HostCluster
@@ -56,8 +55,8 @@ async def _write(
         if incident.number <= epoch_before:
             continue
         path = report_path.with_name(f"{report_path.stem}-incident-{incident.number}.html")
-        activity = await read_activity_before(cluster, incident.history)
-        page = render_incident_html(incident, record.cluster, record.get_lost_reports(incident), activity=activity)
+        sections = await read_report_sections(cluster, incident)
+        page = render_incident_html(incident, record.cluster, record.get_lost_reports(incident), sections=sections)
         await asyncio.to_thread(write_report_file, path, page)
         written.append(str(path))
     return tuple(written)

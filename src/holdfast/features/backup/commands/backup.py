@@ -241,7 +241,7 @@ def follow_job(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) 
 def _use_repository(
     cluster_id: str | None, repo: int, operation: Callable[[Repository], Awaitable[T]], label: str | None = None
 ) -> T:
-    from holdfast.features.backup.catalog import open_cluster
+    from holdfast.features.backup.cluster_choice import open_cluster
     from holdfast.features.backup.settings import BackupSettings
     from holdfast.system.logging_setup import configure_quiet_logs
 

@@ -37,11 +37,11 @@ from holdfast.system.account import refuse_root, require_unprivileged, resolve_o
 from holdfast.system.file_status import is_regular_file
 
 if TYPE_CHECKING:
-    from holdfast.features.backup.archived_wal import StageCallback
     from holdfast.features.backup.planning import RestoreTarget
     from holdfast.features.backup.repository import Repository
     from holdfast.features.backup.restore import RestoreReport
     from holdfast.features.backup.settings import BackupSettings
+    from holdfast.features.backup.types import StageCallback
     from holdfast.postgres.installation import Installation
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -185,8 +185,9 @@ def _parse_target(
 
 
 async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
+    from holdfast.agent.first_node import require_agent_user
     from holdfast.core.config.settings import NodeSettings, parse_settings
-    from holdfast.features.backup.restore import RestoreRequest, check_destination, require_agent_user, restore_node
+    from holdfast.features.backup.restore import RestoreRequest, check_destination, restore_node
 
     started_s = time.time()
     request = None
@@ -299,7 +300,7 @@ def _suggest_second_repository(options: _Options, error_type: type[HoldfastError
 
 
 async def _open_source(options: _Options, work_dir: Path, time_ms: float | None = None) -> Repository:
-    from holdfast.features.backup.catalog import choose_cluster
+    from holdfast.features.backup.cluster_choice import choose_cluster
     from holdfast.features.backup.plain_repository import list_stanzas, open_plain_repository
     from holdfast.features.backup.repository import list_clusters, open_repository
 
@@ -335,12 +336,8 @@ async def _examine(options: _Options, directory: Path, kind: str) -> None:
 
 
 async def _serve_saved_node(options: _Options, directory: Path, kind: str) -> None:
-    from holdfast.features.backup.captured_node import (
-        describe_capture,
-        inspect_snapshot,
-        start_captured_node,
-        unpack_capture,
-    )
+    from holdfast.features.backup.captured_node import describe_capture, inspect_snapshot, start_captured_node
+    from holdfast.features.incident.operations import unpack_capture
     from holdfast.postgres.layout import InstanceLayout
     from holdfast.system.threads import run_in_thread
 

@@ -11,8 +11,9 @@ from datetime import UTC, datetime
 
 from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.backup.archived_wal import ArchivedWal, StageCallback, WalRecord
+from holdfast.features.backup.archived_wal import ArchivedWal, WalRecord
 from holdfast.features.backup.rescue.types import FIRST_USER_OID
+from holdfast.features.backup.types import StageCallback
 
 CACHED_BYTES = 512 * 1024**2
 """Amount of WAL that a rescue keeps on disk. More is fetched once for each pass."""

@@ -30,9 +30,8 @@ from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvi
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.session_options import build_options
-from holdfast.features.backup.archived_wal import StageCallback
 from holdfast.features.backup.planning import RestorePlan, StopPoint, format_time
-from holdfast.features.backup.recovery import Recovery, open_isolated_server, open_recovery
+from holdfast.features.backup.recovery import Recovery, open_recovery
 from holdfast.features.backup.repository import Repository
 from holdfast.features.backup.rescue import source
 from holdfast.features.backup.rescue.cascades import Dependent
@@ -53,9 +52,9 @@ from holdfast.features.backup.rescue.types import (
     SourceTable,
     TableEvent,
 )
-from holdfast.features.backup.types import BackupKind, BackupRecord
+from holdfast.features.backup.types import BackupKind, BackupRecord, StageCallback
 from holdfast.postgres.environment import build_environment
-from holdfast.postgres.isolated_server import Connection, IsolatedServer
+from holdfast.postgres.isolated_server import Connection, IsolatedServer, open_isolated_server
 from holdfast.postgres.volumes import read_tablespace_links
 from holdfast.system.directory_copy import copy_tree
 from holdfast.system.files import make_directory

@@ -25,6 +25,7 @@ from holdfast.core.config.settings import NodeSettings, ProxySettings, parse_set
 from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.apply.parsing import parse_declaration
 from holdfast.features.deploy.kubernetes.api_server import ApiServer, Object
@@ -37,7 +38,6 @@ from holdfast.features.deploy.kubernetes.rules import (
     plan_state,
 )
 from holdfast.features.deploy.kubernetes.types import MAX_NODES, Pod, Release, ReleaseState
-from holdfast.features.monitoring.doctor.types import HOST_FACTS_PATH, HostFacts
 from holdfast.postgres.installation import list_installations
 from holdfast.system.waiting import Wait
 

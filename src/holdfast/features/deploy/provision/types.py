@@ -12,13 +12,12 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, ValidationError
 
 from holdfast.core.config.settings import ClusterName, ZoneName
-from holdfast.core.config.validation import Section, format_validation_error
+from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS, Section, format_validation_error
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.apply.types import DeclaredHooks, DeclaredHost, HostKind
 from holdfast.ha.dcs_members import count_members
-from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS
 
 OPERATOR = "operator"
 """Common name of the operator's certificate, and the name of the operator's directory."""

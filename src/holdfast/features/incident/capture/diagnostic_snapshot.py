@@ -19,9 +19,9 @@ import psutil
 from pydantic import JsonValue
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.redaction import redact_text
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.priority import AGENT_UNIT
 from holdfast.system.tasks import cancel_and_wait

@@ -15,8 +15,8 @@ import psutil
 
 from holdfast.core.model.capture import CapturedFile, CaptureFileKind, OmissionReason
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.redaction import redact_configuration
 from holdfast.features.incident.capture.rules import CaptureItem
+from holdfast.postgres.redaction import redact_configuration
 from holdfast.system.file_status import is_directory
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 

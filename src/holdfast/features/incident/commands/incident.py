@@ -161,8 +161,8 @@ def report(
 
     NUMBER defaults to the latest incident, and --output to incident-NUMBER.html.
     """
+    from holdfast.features.incident.operations import read_report_sections
     from holdfast.features.incident.report import render_incident_html, render_incident_markdown
-    from holdfast.features.monitoring.activity.operations import read_activity_before
     from holdfast.system.html.page import write_report_file
 
     by_format = {"markdown" if path.suffix.lower() == ".md" else "html": path for path in outputs}
@@ -172,11 +172,11 @@ def report(
     selected = log.get_incident(number)
     objectives = _resolve_objectives(log, rto_ms, rpo_ms, availability)
     lost_reports = log.get_lost_reports(selected)
-    activity = run_with_cluster(lambda cluster: read_activity_before(cluster, selected.history))
+    sections = run_with_cluster(lambda cluster: read_report_sections(cluster, selected))
     written = {}
     for kind, path in (by_format or {"html": Path(f"incident-{selected.number}.html")}).items():
         render = render_incident_html if kind == "html" else render_incident_markdown
-        write_report_file(path, render(selected, log.cluster, lost_reports, objectives, activity))
+        write_report_file(path, render(selected, log.cluster, lost_reports, objectives, sections))
         written[kind] = str(path.absolute())
     run_with_cluster(lambda cluster: _record_report(cluster, selected.number, list(written.values())))
     if as_json:

@@ -65,7 +65,8 @@ def show(ctx: click.Context, as_json: bool) -> None:
     with status 1 unless it is proved that no acknowledged commit was lost, which requires every node to respond.
     """
     from holdfast.accounting.loss_proof import remove_duplicates
-    from holdfast.features.incident.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
+    from holdfast.accounting.lost_reports import read_lost_reports
+    from holdfast.features.incident.lost.operations import read_attribution, read_loss_assessment
 
     async def work(
         cluster: ClusterClient,
@@ -257,7 +258,7 @@ def _select_reports_with_rows(node: str | None, epoch: int | None) -> tuple[list
     Raises `ConfigurationError` if there are none, or if they have different divergence points.
     """
     from holdfast.accounting.loss_proof import list_omissions
-    from holdfast.features.incident.lost.operations import drop_duplicate_reports, read_lost_reports
+    from holdfast.accounting.lost_reports import drop_duplicate_reports, read_lost_reports
 
     reports, unreachable = run_with_cluster(read_lost_reports)
     with_rows = [a for a in reports if a.salvage is not None]

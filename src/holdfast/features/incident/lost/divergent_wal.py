@@ -21,12 +21,12 @@ from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.quoting import format_name
-from holdfast.core.redaction import redact_configuration
 from holdfast.features.incident.lost.salvage.run import SalvageJob
 from holdfast.features.incident.lost.salvage.spool import Spool
 from holdfast.features.incident.lost.wal_scan import WalScan
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
+from holdfast.postgres.redaction import redact_configuration
 from holdfast.postgres.session import connect
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import (

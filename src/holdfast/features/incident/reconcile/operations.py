@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from holdfast.accounting.loss_proof import find_salvage_gaps
+from holdfast.accounting.lost_reports import drop_duplicate_reports, read_lost_reports
 from holdfast.api.client import ClusterClient
 from holdfast.api.worker import Worker, start_worker
 from holdfast.core.model.cluster_state import ClusterState
@@ -17,7 +18,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.region import RemoteRegion
-from holdfast.features.incident.lost.operations import SalvageCopy, drop_duplicate_reports, read_lost_reports
+from holdfast.features.incident.lost.operations import SalvageCopy
 from holdfast.features.incident.reconcile import matcher
 from holdfast.features.incident.reconcile.ledger_file import ReadProgressCallback
 from holdfast.features.incident.reconcile.lost_rows import (

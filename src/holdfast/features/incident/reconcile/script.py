@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from holdfast.accounting.lost_reports import drop_duplicate_reports
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.features.incident.lost.operations import SalvageCopy, drop_duplicate_reports
+from holdfast.features.incident.lost.operations import SalvageCopy
 from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast.features.incident.reconcile.lost_rows import LostTransactionRef
 from holdfast.features.incident.reconcile.operations import ReconcileResult

@@ -11,25 +11,20 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from holdfast.api.client import ClusterClient
-from holdfast.api.worker import start_worker
 from holdfast.core.model.errors import PostgresError
-from holdfast.features.backup.archived_wal import StageCallback
-from holdfast.features.backup.planning import RestoreTarget
-from holdfast.features.backup.recovery import open_recovery
-from holdfast.features.backup.repository import Repository
+from holdfast.features.backup.operations import Repository, open_restored_copy
+from holdfast.features.backup.types import StageCallback
 from holdfast.features.migrate.check.rules import compare_plans, outline_plan, restore_syntax
 from holdfast.features.migrate.check.statement_effects import StatementObserver
 from holdfast.features.migrate.check.types import ComparedQuery, PlanFailure, QueryPlan, Rehearsal, RehearsedStatement
 from holdfast.features.migrate.types import PREFIX
-from holdfast.features.monitoring.advisor.explain import PlanUnavailableError, make_plan
-from holdfast.features.monitoring.advisor.fact_reader import FactReader
-from holdfast.features.monitoring.statements.operations import read_statements
-from holdfast.features.monitoring.statements.types import LIMIT_MAX, StatementStats
+from holdfast.features.monitoring.operations import read_full_texts, read_statements
+from holdfast.features.monitoring.types import LIMIT_MAX, StatementStats
 from holdfast.postgres.analyze import analyze_as_owners
+from holdfast.postgres.explain import PlanUnavailableError, make_plan
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.session import ClosableConnection, format_error
-from holdfast.system.account import resolve_os_user
 
 _PLANNING_SETTINGS: Final = {
     "statement_timeout": "0",
@@ -56,12 +51,8 @@ async def read_top_queries(
     Those on the objects of earlier migrations are left out. An unavailable text is empty. Raises `HoldfastError`.
     """
     report = await read_statements(cluster, limit=LIMIT_MAX)
-    texts = dict[str, str]()
     top = [query for query in report.top if query.database == database]
-    for node in {query.nodes[0] for query in top}:
-        async with start_worker(cluster, node) as worker:
-            reader = await worker.open(FactReader, "postgres")
-            texts |= await reader.read_statement_texts([query.id for query in top if query.nodes[0] == node])
+    texts = await read_full_texts(cluster, top)
     notes = tuple(f"the queries of {node} are not compared: {problem}" for node, problem in report.problems.items())
     queries = [(query, texts.get(query.id, "")) for query in top]
     return [(query, text) for query, text in queries if PREFIX not in (text or query.text)], notes
@@ -78,12 +69,7 @@ async def rehearse(
 
     Raises `BackupError`, `HostEnvironmentError`, and `PostgresError` if the copy refuses the login.
     """
-    async with open_recovery(repository, installation, resolve_os_user(None), work_dir, progress) as recovery:
-        server = recovery.server
-        plan = await recovery.plan(RestoreTarget())
-        server.may_connect = False
-        await recovery.restore_files(plan)
-        last_commit = (await recovery.replay(plan)).last_commit
+    async with open_restored_copy(repository, installation, work_dir, progress) as (server, label, last_commit):
         before = [await _plan(server, *query) for query in request.queries]
         try:
             statements = await _run_statements(server, request, progress)
@@ -97,7 +83,7 @@ async def rehearse(
             for (query, text), earlier in zip(request.queries, before, strict=True):
                 compared.append(compare_plans(query, earlier, await _plan(server, query, text)))
     restored_until_ms = round(last_commit.timestamp() * 1000) if last_commit else None
-    return Rehearsal(plan.backup.label, restored_until_ms, tuple(statements), tuple(compared), request.notes)
+    return Rehearsal(label, restored_until_ms, tuple(statements), tuple(compared), request.notes)
 
 
 async def _run_statements(

@@ -16,7 +16,7 @@ from holdfast.features.migrate.check.types import (
     QueryPlan,
 )
 from holdfast.features.migrate.types import Method, MigrationStep
-from holdfast.features.monitoring.statements.types import StatementStats
+from holdfast.features.monitoring.types import StatementStats
 
 COST_RATIO_MIN: Final = 2
 """Growth of a changed plan's estimated cost from which it counts as a regression."""

@@ -11,8 +11,8 @@ from holdfast.cli.cluster_lookup import read_node_settings
 from holdfast.cli.output import format_timestamp
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.formatting import format_bytes, format_duration, pluralize
-from holdfast.features.backup.catalog import open_cluster
 from holdfast.features.backup.commands.restore import make_scratch_dir, read_backup_settings, show_progress
+from holdfast.features.backup.operations import open_cluster
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
 from holdfast.features.migrate.check.types import CheckReport, QueryChange, Rehearsal

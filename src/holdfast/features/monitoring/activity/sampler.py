@@ -10,7 +10,6 @@ from typing import Final
 
 from holdfast.core.config.timeouts import ACTIVITY_LOCK_INTERVAL_S, ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.redaction import redact_text
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring.activity import queries, rules
 from holdfast.features.monitoring.activity.history import REPORT_ROWS_MAX
@@ -30,6 +29,7 @@ from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
 from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.relation_names import RelationNames
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.system.clock import monotonic_ms

@@ -16,7 +16,6 @@ from holdfast.core.config.timeouts import (
     ADVICE_YIELD_INTERVAL_S,
 )
 from holdfast.core.model.errors import PostgresError
-from holdfast.features.monitoring.advisor.explain import PlanUnavailableError
 from holdfast.features.monitoring.advisor.facts import (
     DatabaseAge,
     Index,
@@ -33,6 +32,7 @@ from holdfast.features.monitoring.advisor.queries import find_index, read_table
 from holdfast.features.monitoring.advisor.types import TableStats
 from holdfast.features.monitoring.statements.queries import find_extension, read_texts
 from holdfast.postgres.admin import build_admin_session
+from holdfast.postgres.explain import PlanUnavailableError
 from holdfast.postgres.session import DATABASE, SuperuserSession
 from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from psycopg.conninfo import make_conninfo
 
-from holdfast.features.monitoring.advisor.explain import PlanUnavailableError, make_plan
 from holdfast.features.monitoring.advisor.proposal import find_seq_scans, propose_index, verify_proposal
 from holdfast.features.monitoring.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
 from holdfast.postgres.admin import new_admin_session
+from holdfast.postgres.explain import PlanUnavailableError, make_plan
 from holdfast.postgres.instance import Instance
 
 MAX_TABLES: Final = 20

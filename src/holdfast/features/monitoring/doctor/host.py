@@ -14,10 +14,10 @@ import psutil
 from holdfast import __version__
 from holdfast.core.config.settings import NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.features.backup.engines.programs import find_pgbackrest_advice, find_pgbackrest_problem
+from holdfast.core.model.host_facts import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
+from holdfast.features.backup.operations import find_pgbackrest_advice, find_pgbackrest_problem
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.incident.settings import CaptureSettings
-from holdfast.features.monitoring.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.postgres.installation import PRIVATE_DIR, choose_installation, ensure_readable
 from holdfast.postgres.process import PidFile
 from holdfast.system.account import resolve_os_user

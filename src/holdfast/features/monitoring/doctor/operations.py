@@ -17,20 +17,14 @@ from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import DOCTOR_TIMEOUT_S, Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
 from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.etcd_inspection import inspect_endpoint
 from holdfast.dcs.etcd_members import find_endpoints
 from holdfast.features.monitoring.doctor.host import collect_host_facts, inspect_certificate
 from holdfast.features.monitoring.doctor.listeners import TlsFiles, probe_listener
-from holdfast.features.monitoring.doctor.types import (
-    HOST_FACTS_PATH,
-    AgentFacts,
-    ClusterFacts,
-    HostFacts,
-    ListenerFacts,
-    ProxyFacts,
-)
+from holdfast.features.monitoring.doctor.types import AgentFacts, ClusterFacts, ListenerFacts, ProxyFacts
 from holdfast.system.security.tls import get_proxy_api_name
 
 VoterSettings = NodeSettings | WitnessSettings

@@ -17,8 +17,8 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes
+from holdfast.core.model.volume_growth import needs_growth
 from holdfast.features.incident.settings import CaptureSettings
-from holdfast.features.monitoring.response.disk_rules import needs_growth
 from holdfast.postgres import snapshots
 from holdfast.system import helper_client, schedule
 from holdfast.system.clock import monotonic_ms

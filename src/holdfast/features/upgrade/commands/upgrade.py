@@ -195,8 +195,8 @@ def _open_target(location: Path, name: str | None) -> ClusterClient:
 
 def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | None = None) -> TargetHost | None:
     """Return the target's first node, or None unless ``location`` is an agent's file or a local cluster."""
+    from holdfast.agent.first_node import register_first_node, require_agent_user
     from holdfast.core.config.settings import NodeSettings, parse_voter_settings
-    from holdfast.features.backup.restore import register_first_node, require_agent_user
     from holdfast.features.upgrade.node import FirstNode
     from holdfast.features.upgrade.operations import TargetHost
     from holdfast.postgres.installation import find_installation

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import structlog
 
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.backup import archive_rules
-from holdfast.features.backup.repository import CommittedHistory, Repository, open_repository
-from holdfast.features.backup.segments import LocalWal, holds_segment
+from holdfast.features.backup.operations import Repository, complete_archive, open_repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.upgrade.local.directories import FINAL_WAL_DIR, UpgradeDirectories
 from holdfast.features.upgrade.local.types import FinalWal, Stage
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.postgres.wal.timelines import parse_history
 from holdfast.system.threads import run_in_thread
 
 log = structlog.get_logger(__name__)
@@ -70,24 +68,11 @@ async def _push(
 ) -> str | None:
     """Archive the remaining segments, and return the name of the first that this node lacks, if any."""
     wal_dir = await run_in_thread(directories.find_retired_wal)
-    size_bytes = repository.record.cluster.wal_segment_bytes
-    timeline = final.end.timeline
-    wal = LocalWal(wal_dir, final.end, parse_history(final.history), size_bytes)
-    stored = await repository.read_archive_state({timeline, *(switch.timeline for switch in wal.history)})
-    state = None if stored is None else archive_rules.rebase_state(stored, timeline, wal.history, size_bytes)
-    if state is None or state.archived_lsn >= final.end.lsn:
-        return None
-    await repository.write_history(CommittedHistory(timeline, final.history))
-    archived = await repository.list_wal()
-    for lsn in range(state.archived_lsn, final.end.lsn, size_bytes):
-        directory = wal_dir if lsn + size_bytes <= shutdown_lsn else directories.work_dir / FINAL_WAL_DIR
-        path = directory / wal.name_segment(lsn)
-        if path.name not in archived:
-            if not await run_in_thread(holds_segment, path, lsn, size_bytes):
-                # A rewind removes the old WAL. No gap is recorded, because another node may have the segment.
-                log.warning("upgrade.segment_missing", segment=path.name, repository=repository.store.url)
-                return path.name
-            await repository.engine.push_wal(path)
-        state = archive_rules.advance_state(state, size_bytes, is_lost=False)
-    await repository.write_archive_state(replace(state, archived_until_ms=final.stopped_ms))
-    return None
+
+    def locate(segment_end_lsn: int) -> Path:
+        return wal_dir if segment_end_lsn <= shutdown_lsn else directories.work_dir / FINAL_WAL_DIR
+
+    missing = await complete_archive(repository, locate, final.end, final.history, final.stopped_ms)
+    if missing is not None:
+        log.warning("upgrade.segment_missing", segment=missing, repository=repository.store.url)
+    return missing

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from holdfast.features.backup.engines.programs import find_pgbackrest_problem
+from holdfast.features.backup.operations import find_pgbackrest_problem
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.upgrade import rules
 from holdfast.features.upgrade.local.directories import VERSIONED_ENTRY, UpgradeDirectories

@@ -20,9 +20,9 @@ import psutil
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
-from holdfast.features.backup.recovery import remove_work_directory
 from holdfast.features.upgrade.local.types import Converted, FinalWal, Stage, StageRecord
 from holdfast.postgres import volumes
+from holdfast.postgres.isolated_server import remove_work_directory
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
 from holdfast.postgres.operator_files import move_entry
 from holdfast.postgres.process import find_server_processes, kill_server_processes

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from holdfast.accounting.lost_reports import drop_duplicate_reports
 from holdfast.core.model.cluster_state import NO_QUORUM, Member
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.region import REGION_SLOT_NODE
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.features.incident.lost.operations import drop_duplicate_reports
 from holdfast.postgres.server import Server
 from tests.integration.features.incident.forensics.test_salvage import T, get_notes, lose_transactions, rows_in
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation

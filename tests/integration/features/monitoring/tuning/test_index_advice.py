@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.features.monitoring.advisor.explain import PlanUnavailableError, build_prepare_statement
 from holdfast.features.monitoring.advisor.queries import suggest_index
 from holdfast.features.monitoring.advisor.types import IndexProposal
+from holdfast.postgres.explain import PlanUnavailableError, build_prepare_statement
 from holdfast.postgres.server import Server
 from tests.support.installations import skip_for_extension
 from tests.support.postgres.lab import Lab

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from holdfast.accounting.answer_log import MAX_ANSWER_EVENTS, AnswerLog
+from holdfast.accounting.client_responses import classify_responses
 from holdfast.accounting.loss_proof import assess_losses, describe_lost_commits
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse, build_answer_key
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransaction
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.incident.lost.responses import classify_responses
 from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast.features.incident.reconcile.rules import LostChange, RowImage, classify_entry, classify_lost_changes
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit, InterruptedCommitLog

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.core.redaction import redact_configuration, redact_text
+from holdfast.postgres.redaction import redact_configuration, redact_text
 
 
 @pytest.mark.parametrize(

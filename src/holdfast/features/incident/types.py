@@ -1,0 +1,18 @@
+"""The types of incidents that other features use."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.features.incident.analysis import Incident
+from holdfast.features.incident.outage import OutageBasis
+
+__all__ = ["Incident", "OutageBasis", "ReportSection"]
+
+
+@dataclass(frozen=True, slots=True)
+class ReportSection:
+    """A section that another feature adds to an incident report. ``html`` is inserted without escaping."""
+
+    html: str
+    markdown_lines: tuple[str, ...]
