@@ -17,41 +17,24 @@ from holdfast.cli.dcs import member
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.dcs import local_member
 from holdfast.dcs.etcd_gateway import build_tls_context
-from holdfast.features.adopt.commands import adopt, release
 from holdfast.features.backup.commands.backup import list_backups
 from holdfast.features.backup.commands.restore import restore
 from holdfast.features.deploy.commands.daemons import helper, vip
-from holdfast.features.migrate.commands.check import Rehearser
 from holdfast.features.monitoring.commands.check import setup
 from holdfast.system import account
 from holdfast.system.files import read_secret
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.tls import _load_credentials
-from tests.support.agent.firewall_probe import CONFIG
+from tests.support.cli.root import assert_refused, directory
 from tests.support.tls import write_credentials
 
-
-@pytest.fixture
-def directory(tmp_path: Path) -> Path:
-    """Return a directory like /etc/holdfast. Its files belong to root, but postgres can replace them."""
-    path = tmp_path / "etc"
-    path.mkdir()
-    if os.geteuid() != 0:
-        pytest.skip("not applicable: only root is restricted")
-    try:
-        shutil.chown(path, "postgres")
-    except LookupError:
-        pytest.skip("not applicable: there is no user postgres")
-    (tmp_path / "alias").symlink_to("etc")
-    return path
+__all__ = ["directory"]
 
 
 @pytest.mark.parametrize("name", ["etc", "alias"])
 @pytest.mark.parametrize(
     ("command", "options"),
     [
-        (adopt, "--dry-run --config"),
-        (release, "--config"),
         (setup, "--local --config"),
         (list_backups, "--cluster-id 1 --config"),
         (restore, "--dry-run --from"),
@@ -59,18 +42,13 @@ def directory(tmp_path: Path) -> Path:
     ],
 )
 def test_root_takes_no_program_from_postgres(directory: Path, name: str, command: click.Command, options: str) -> None:
-    config = directory.with_name(name) / "agent.toml"
-    config.write_text(CONFIG.format(directory="/nowhere"))
-    with pytest.raises(ConfigurationError, match="etc belongs to postgres"):
-        CliRunner().invoke(command, [*options.split(), str(config)], catch_exceptions=False)
+    assert_refused(command, options, directory.with_name(name) / "agent.toml")
 
 
 def test_root_starts_no_temporary_server_even_on_its_own_files(directory: Path) -> None:
     for option in ("--capture", "--snapshot"):
         with pytest.raises(ConfigurationError, match="cannot be used by root"):
             CliRunner().invoke(restore, [option, str(directory.parent)], catch_exceptions=False)
-    with pytest.raises(ConfigurationError, match="cannot be used by root"):
-        Rehearser(str(directory.parent), None, None, as_json=False)
 
 
 @pytest.mark.parametrize("name", ["etc", "alias"])
@@ -108,15 +86,12 @@ def test_root_runs_no_service_with_a_file_of_postgres(directory: Path, command: 
 
 
 @pytest.mark.usefixtures("unchanged_process")
-@pytest.mark.parametrize(("command", "options"), [(agent, "--check"), (adopt, "--dry-run"), (restore, "--dry-run")])
+@pytest.mark.parametrize(("command", "options"), [(agent, "--check"), (restore, "--dry-run")])
 def test_root_manages_no_server_on_an_installed_host(
     directory: Path, monkeypatch: pytest.MonkeyPatch, command: click.Command, options: str
 ) -> None:
     monkeypatch.setattr(account, "_INSTALLED_CONFIG", directory, raising=False)
-    config = directory.with_name("own.toml")
-    config.write_text(CONFIG.format(directory="/nowhere"))
-    with pytest.raises(ConfigurationError, match="etc belongs to postgres"):
-        CliRunner().invoke(command, [options, "--config", str(config)], catch_exceptions=False)
+    assert_refused(command, f"{options} --config", directory.with_name("own.toml"))
 
 
 @pytest.mark.parametrize("section", ["tls", "dcs"])

@@ -21,8 +21,8 @@ from holdfast.features.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.features.migrate.types import MigrationLimits, MigrationRefusedError
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
-from tests.support.migrate.differential import FAULTS, Interruption, Traffic, dump, replay
-from tests.support.migrate.generator import SCHEMA, generate_transactions
+from tests.support.features.migrate.differential import FAULTS, Interruption, Traffic, dump, replay
+from tests.support.features.migrate.generator import SCHEMA, generate_transactions
 from tests.support.proxy.fixtures import bin_dir, template
 from tests.support.proxy.servers import USER, Server
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from holdfast_client.migrations.retries import may_end_transaction
-from tests.support.migrate.frameworks import TABLES, finish, start_command, wait_for_output, write_project
-from tests.support.migrate.schemas import dump_schema
+from tests.support.features.migrate.frameworks import TABLES, finish, start_command, wait_for_output, write_project
+from tests.support.features.migrate.schemas import dump_schema
 from tests.support.proxy.cluster import until
 from tests.support.proxy.fixtures import bin_dir, template
 from tests.support.proxy.servers import Server

@@ -15,7 +15,7 @@ import pytest
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.features.migrate.session import MigrationSession
 from holdfast.features.migrate.types import Method, MigrationError, MigrationRefusedError, MigrationState
-from tests.support.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.database import Database, db, scratch, server
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]

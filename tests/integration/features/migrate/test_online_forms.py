@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.features.migrate.keys import TableKey
 from holdfast.features.migrate.types import Method, MigrationError, MigrationRefusedError
-from tests.support.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.database import Database, db, scratch, server
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]

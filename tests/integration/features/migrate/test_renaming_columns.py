@@ -13,9 +13,9 @@ import psycopg
 import pytest
 
 from holdfast.features.migrate.types import MigrationState
-from tests.support.migrate.database import Database, db, scratch, server
-from tests.support.migrate.manual import read_sql_blocks
-from tests.support.migrate.schemas import dump_schema
+from tests.support.features.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.manual import read_sql_blocks
+from tests.support.features.migrate.schemas import dump_schema
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]

@@ -8,7 +8,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.features.migrate.operations import list_finished
 from holdfast.features.migrate.restored_records import select_records
 from holdfast.features.migrate.types import MigrationError, MigrationState
-from tests.support.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.database import Database, db, scratch, server
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]

@@ -12,7 +12,7 @@ from holdfast.api.procedure.runner import list_procedures
 from holdfast.core.model.node_health import DiskSpace
 from holdfast.features.migrate.pacing import Batches
 from holdfast.features.migrate.types import Method, MigrationError, MigrationRefusedError
-from tests.support.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.database import Database, db, scratch, server
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.features.migrate.types import BlockingError, Method
-from tests.support.migrate.database import Database, db, scratch, server
-from tests.support.migrate.manual import read_sql_blocks
+from tests.support.features.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.manual import read_sql_blocks
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]

@@ -14,7 +14,7 @@ from typing import Final
 
 import aiohttp
 
-from holdfast.features.adopt.files import format_settings
+from holdfast.postgres.config_files import render_settings
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast_lab.drill.adoption.hosts import ADDRESSES, NODES, Hosts, wait_for
@@ -128,7 +128,7 @@ class HandBuiltCluster(SourceCluster):
         files = {"hba_file": etc / "pg_hba.conf", "ident_file": etc / "pg_ident.conf", "include_dir": "conf.d"}
         main = {**files, "data_directory": hosts.get_data_dir(node), "port": hosts.ports[node]}
         main["unix_socket_directories"] = hosts.root / node
-        hosts.write(etc / "postgresql.conf", format_settings("Main", {name: str(v) for name, v in main.items()}))
+        hosts.write(etc / "postgresql.conf", render_settings({name: str(v) for name, v in main.items()}))
         hosts.write(etc / "start.conf", "auto\n")
         self.write_site_files(node, etc)
 
@@ -139,7 +139,7 @@ class HandBuiltCluster(SourceCluster):
         if "ssl" in settings:
             settings |= dict.fromkeys(("ssl_cert_file", "ssl_key_file"), str(self.hosts.root / "ssl" / "server.pem"))
             rules.insert(1, "hostssl all certified all cert map=site")
-        self.hosts.write(etc / "conf.d" / "site.conf", format_settings("Site", settings))
+        self.hosts.write(etc / "conf.d" / "site.conf", render_settings(settings))
         self.hosts.write(etc / "pg_ident.conf", "site certified certified\nsite holdfast-proxy certified\n")
         self.hosts.write(etc / "pg_hba.conf", "\n".join([*rules, ""]))
 

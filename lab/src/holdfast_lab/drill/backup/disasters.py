@@ -20,7 +20,6 @@ from holdfast.features.backup.repository import list_clusters, open_repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import ObjectStore, open_store
 from holdfast.features.incident.settings import IncidentPolicy
-from holdfast.features.migrate.types import MigrationState
 from holdfast_lab.drill.backup.context import BackupDrill, BackupDrillContext
 from holdfast_lab.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast_lab.drill.errors import FaultInjectionError
@@ -201,7 +200,7 @@ async def _check_settings(context: BackupDrillContext) -> None:
     for node in cluster.nodes:
         context.expect(f"parameters of {node}", await context.fetch(node, query), expected)
         context.expect(f"HBA rule of {node}", await context.fetch(node, rules), [("reject",)])
-    context.expect("a second run of the migration", await _migrate(context), MigrationState.ALREADY_APPLIED)
+    context.expect("a second run of the migration", await _migrate(context), "already_applied")
 
 
 async def _run_cluster_loss(context: BackupDrillContext) -> None:

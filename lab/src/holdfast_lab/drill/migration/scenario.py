@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 import psycopg
 
-from holdfast.features.migrate.types import PREFIX
 from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import HOLDFAST, wait_for
@@ -50,8 +49,9 @@ _STEADY_S: Final = 3
 _SAMPLE_INTERVAL_S: Final = 0.02
 _FAILOVER_STATES: Final = ("connection", "08", "57P", "40001", "40003", "25006")
 """Prefixes of the SQLSTATEs that the crash of a primary explains."""
-_COPY_QUERY: Final = f"""
-SELECT oid::regclass::text FROM pg_class WHERE relname = 'accounts' AND relnamespace::regnamespace::text ~ '^{PREFIX}'
+_COPY_QUERY: Final = """
+SELECT oid::regclass::text FROM pg_class WHERE relname = 'accounts'
+   AND relnamespace::regnamespace::text ~ '^holdfast_migrate_'
 """
 _WAITS_QUERY: Final = f"""
 SELECT coalesce(max(extract(epoch FROM clock_timestamp() - waitstart)), 0)::float8,

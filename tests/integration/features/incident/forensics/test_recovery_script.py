@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 import pytest
 
 from holdfast.core.model.lost_transactions import LostTransactionReport
-from holdfast.features.migrate.types import PREFIX
 from tests.support.postgres.lab import Lab
 from tests.support.postgres.recovery import build_script, commit, connect_owner, cut_off, fail_over, run_as, start_pair
 
@@ -30,6 +29,7 @@ def build_trigger(definition: str, action: str) -> str:
         AS $$BEGIN {action}; RETURN NEW; END$$; CREATE {definition} EXECUTE FUNCTION f();"""
 
 
+PREFIX = "holdfast_migrate_"
 T = "CREATE TABLE t (id serial PRIMARY KEY, n int); INSERT INTO t VALUES (-1, 100);"
 FAMILY = f"{T} CREATE TABLE c (id int REFERENCES t ON DELETE CASCADE);"
 ORDER = "INSERT INTO t (n) VALUES (1); INSERT INTO c VALUES (lastval())"

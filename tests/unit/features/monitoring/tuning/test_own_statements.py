@@ -5,14 +5,12 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.sql.lexer import remove_literals
-from holdfast.features.migrate import session
 from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.proxy import cancellation
 from holdfast.proxy.pool import server_connection
 from holdfast.proxy.protocol import catalog_queries, inspection
 
 SCRIPTS = {
-    "migration": session._WAITS,
     "wait": cancellation._WAIT_SQL,
     "role": server_connection.ROLE_CHECK_SQL,
     "reserve": server_connection._USES_RESERVE_SQL,

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
-from tests.support.migrate.frameworks import TABLES, finish, start_command, wait_for_output, write_project
+from tests.support.features.migrate.frameworks import TABLES, finish, start_command, wait_for_output, write_project
 
 pytestmark = [pytest.mark.live, pytest.mark.extended]
 

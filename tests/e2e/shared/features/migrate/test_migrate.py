@@ -16,8 +16,8 @@ from holdfast.system.waiting import Wait
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
-from tests.support.migrate.manual import read_sql_blocks
-from tests.support.migrate.schemas import APPS, apply_django_migrations, dump_schema
+from tests.support.features.migrate.manual import read_sql_blocks
+from tests.support.features.migrate.schemas import APPS, apply_django_migrations, dump_schema
 
 pytestmark = pytest.mark.live
 

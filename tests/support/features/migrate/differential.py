@@ -20,7 +20,7 @@ from unittest import mock
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from tests.support.migrate.generator import DATA_CHANGES, TABLES, generate_write
+from tests.support.features.migrate.generator import DATA_CHANGES, TABLES, generate_write
 
 Connection = psycopg.Connection[tuple[Any, ...]]
 FAULTS = ("cancel", "kill", "terminate")

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
+
+from tests.support.project_files import ROOT
 
 
 def read_sql_blocks(page: str) -> list[str]:
-    text = (Path(__file__).parents[3] / "docs" / "admin" / page).read_text()
+    text = (ROOT / "docs" / "admin" / page).read_text()
     return re.findall(r"^```sql\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
