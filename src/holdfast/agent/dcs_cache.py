@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -10,6 +11,7 @@ import structlog
 
 from holdfast.agent.proxy_tracker import ProxyTracker
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.removed_settings import describe_stored_policy
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion, ElectionParticipant, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
@@ -199,6 +201,8 @@ class DcsCache:
             self.is_policy_unreadable = True
             raise
         self.is_policy_unreadable = False
+        for message in describe_stored_policy(json.loads(entry.value)):
+            log.warning("setting.removed", message=message)
 
     def _reset(self, entries: tuple[DcsEntry, ...]) -> None:
         self.cluster_state = None

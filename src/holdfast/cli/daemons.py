@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
@@ -61,7 +61,24 @@ def load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.core.config.settings import parse_settings
 
     refuse_root(path)  # the settings name programs and files
-    return parse_settings(read_config(path), settings_type, str(path), os.environ)
+    text = read_config(path)
+    settings = parse_settings(text, settings_type, str(path), os.environ)
+    _report_removed_settings(text)
+    return settings
+
+
+@cache  # the file is read again for each rehearsal
+def _report_removed_settings(text: str) -> None:
+    import tomllib
+
+    from holdfast.core.config.overrides import PREFIX
+    from holdfast.core.config.removed_settings import describe_removed_settings
+
+    prefix = f"{PREFIX}TIMEOUTS__"
+    names = {name.removeprefix(prefix).lower() for name in os.environ if name.startswith(prefix)}
+    names.update(tomllib.loads(text).get("timeouts", ()))
+    for message in describe_removed_settings("timeouts", names):
+        click.echo(f"WARNING: {message}", err=True)
 
 
 def configure_logs(**context: str) -> None:

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
 
+from holdfast.core.config.removed_settings import REMOVED_SETTINGS
 from holdfast.core.model.errors import ConfigurationError
 
 PREFIX: Final = "HOLDFAST__"
@@ -33,7 +34,7 @@ def apply_overrides(
         path = tuple(variable.removeprefix(PREFIX).lower().split("__"))
         kind = _find_type(model, path)
         if kind is None:
-            if any(_find_type(other, path) for other in other_models):
+            if ".".join(path) in REMOVED_SETTINGS or any(_find_type(other, path) for other in other_models):
                 continue
             raise ConfigurationError(f"{variable}: unknown setting {'.'.join(path)}: correct or unset the variable")
         table = document

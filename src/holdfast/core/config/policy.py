@@ -287,7 +287,7 @@ class Policy(validation.DynamicSettings, Extensible):
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
-            return cls.model_validate(_drop_removed_fields(from_json(raw)))
+            return cls.model_validate(from_json(raw))
         except ValidationError as error:
             raise StoredStateError(f"the policy cannot be read: {describe_invalid_record(error)}") from error
         except ValueError as error:
@@ -394,14 +394,3 @@ def _format_error(error: Any) -> str:
 
 
 DEFAULT_POLICY = Policy()
-
-
-def _drop_removed_fields(document: object) -> object:
-    """Remove the fields that a policy in etcd or in a backup may still have. No guarantee depended on them."""
-    if isinstance(document, dict):
-        document.pop("adaptive_concurrency", None)
-        classes = document.get("classes")
-        for fields in classes.values() if isinstance(classes, dict) else ():
-            if isinstance(fields, dict):
-                fields.pop("max_yield_ms", None)
-    return document

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, TypeVar, cast
 
 T = TypeVar("T")
@@ -14,6 +14,8 @@ REMOVED_SETTINGS: Final = {
     "timeouts.prewarm_timeout_ms": _AUTOPREWARM,
 }
 """The alternative to each setting, by section and name. No guarantee may depend on one of them."""
+_STORED_DEFAULTS: Final = {"prewarm_max_list_kib": 4096, "prewarm_mib_per_s": 0}
+"""The values that the earlier release stored in every policy, although no operator had chosen them."""
 
 
 def drop_removed_settings(section: str, values: T) -> T:
@@ -27,3 +29,8 @@ def describe_removed_settings(section: str, names: Iterable[str]) -> list[str]:
     """Return a message with the alternative for each of ``names`` that was removed from ``section``."""
     keys = (f"{section}.{name}" for name in names)
     return [f"{key} was removed and has no effect: {REMOVED_SETTINGS[key]}" for key in keys if key in REMOVED_SETTINGS]
+
+
+def describe_stored_policy(values: Mapping[str, object]) -> list[str]:
+    """Return the messages for the removed settings that an operator had changed."""
+    return describe_removed_settings("policy", (name for name in values if values[name] != _STORED_DEFAULTS.get(name)))

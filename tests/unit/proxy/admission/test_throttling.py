@@ -7,7 +7,6 @@ import zlib
 
 import pytest
 
-from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
 from holdfast.core.pgwire.headers import hash_statement
 from holdfast.core.sql.fingerprint import Fingerprint
@@ -229,12 +228,6 @@ def test_class_without_completions_suffers_only_if_transactions_are_waiting(is_b
         monitor.add(200, 400, 1, is_quiet=True, is_blocked=False)
     monitor.add(0, 0, 1, is_quiet=False, is_blocked=is_blocked)
     assert monitor.ratio == ratio
-
-
-def test_stored_policy_with_replaced_settings_is_read() -> None:
-    policy = DEFAULT_POLICY.with_changes({"classes": {"critical": {"weight": 70}}})
-    raw = policy.to_json().replace(b',"throttling":"on"', b',"adaptive_concurrency":true')
-    assert Policy.from_json(raw.replace(b'"weight":70', b'"weight":70,"max_yield_ms":1000')) == policy
 
 
 def test_many_expensive_queries_with_small_shares_are_all_found() -> None:
