@@ -21,7 +21,12 @@ from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.removed_settings import describe_removed_settings, drop_removed_settings
-from holdfast.core.config.timeouts import DrainTimeouts, RegionCommandTimeouts, Timeouts
+from holdfast.core.config.timeouts import (
+    REGION_ARCHIVE_TIMEOUT_MS,
+    REGION_CANDIDATE_TIMEOUT_MS,
+    DrainTimeouts,
+    Timeouts,
+)
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -473,7 +478,7 @@ class ClusterControl:
         """Return an observation in which the region has all WAL that is archived now. Raises `HoldfastError`."""
         assert state.region is not None
         started_ms = monotonic_ms()
-        wait = Wait.fixed(RegionCommandTimeouts.archive_timeout_ms / 1000)  # the requester has a timeout too
+        wait = Wait.fixed(REGION_ARCHIVE_TIMEOUT_MS / 1000)  # the requester has a timeout too
         while (o := self._last_observation()) is not None and o.cluster_state == state and o.state_problem is None:
             is_relay = o.node == state.relay
             # Another node's copy of the relay's report understates the age of the check, so it never counts.
@@ -497,7 +502,7 @@ class ClusterControl:
     async def _wait_for_candidate(self, o: Observation, state: ClusterState) -> Observation:
         """Return an observation in which the candidate has the WAL that the relay has in ``o``, or raise."""
         position = region_requests.find_relay_position(o, state)  # read once, because the relay may still stream
-        wait = Wait.fixed(RegionCommandTimeouts.candidate_timeout_ms / 1000)
+        wait = Wait.fixed(REGION_CANDIDATE_TIMEOUT_MS / 1000)
         while (blocker := region_requests.find_candidate_blocker(o, state, position)) is not None:
             if not await wait.pause():
                 raise HoldfastError(f"could not promote the region: {blocker}")

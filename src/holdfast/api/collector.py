@@ -22,8 +22,8 @@ import structlog
 from holdfast.api.client import ClusterClient
 from holdfast.core.config.settings import ClientSettings, NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import (
-    CONSOLE_IDLE_S,
-    CONSOLE_SECTION_TIMEOUT_S,
+    COLLECTOR_IDLE_S,
+    COLLECTOR_SECTION_TIMEOUT_S,
     STATUS_WAIT_S,
 )
 from holdfast.core.model.errors import HoldfastError
@@ -47,7 +47,7 @@ class Section:
     """A result that can be collected. ``read`` receives a `ClusterClient`, and the numbers in a key ``NAME/1/2``."""
 
     read: Callable[..., Awaitable[object]]
-    timeout_s: float = CONSOLE_SECTION_TIMEOUT_S
+    timeout_s: float = COLLECTOR_SECTION_TIMEOUT_S
     waits_for_slow_sources: bool = False
     """True if a slow agent or proxy delays nothing that a viewer sees."""
 
@@ -72,7 +72,7 @@ def encode_client_settings(settings: NodeSettings | WitnessSettings) -> bytes:
 class Collector:
     """A process that runs ``module``. It is started by a request and ended after ``idle_s`` without a result."""
 
-    def __init__(self, settings: NodeSettings | WitnessSettings, module: str, idle_s: float = CONSOLE_IDLE_S) -> None:
+    def __init__(self, settings: NodeSettings | WitnessSettings, module: str, idle_s: float = COLLECTOR_IDLE_S) -> None:
         self._module = module
         self._idle_s = idle_s
         self._settings = settings

@@ -13,13 +13,16 @@ from typing import Any, Final
 
 import psycopg
 
-from holdfast.core.config.timeouts import PLANNING_TIMEOUT_MS
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.sql.lexer import split_standard
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.owner_login import NO_LOGIN_TRIGGERS, create_login
 from holdfast.postgres.session import Connection, format_error, is_rejection
+
+PLANNING_TIMEOUT_MS = 60_000
+"""Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
+
 
 _NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
     "log_min_messages": "panic",

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.config.timeouts import VipTimeouts
+from holdfast.core.config.timeouts import VIP_STATE_MAX_AGE_S
 from holdfast.core.model.proxy_status import VirtualAddressStatus
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.system.files import write_atomically
@@ -21,7 +21,6 @@ CONFIG_FILE: Final = Path("/etc/holdfast-vip/vip.toml")
 RUNTIME_DIR: Final = Path("/run/holdfast-vip")
 """systemd removes this directory when the service stops."""
 _STATE_FILE: Final = "state.json"
-_TIMEOUTS: Final = VipTimeouts()
 
 
 def has_address(vip: IPv4Address) -> bool:
@@ -69,8 +68,8 @@ def _read_problem(vip: str, runtime_dir: Path, *, is_here: bool) -> str | None:
         return "holdfast-vip.service is not running"
     if state["address"] != vip:
         return f"holdfast-vip.service manages {state['address']}, but proxy.virtual_address is {vip}"
-    if time.monotonic() - state["checked_at_s"] > _TIMEOUTS.state_max_age_s:
-        return f"holdfast-vip.service has not checked the address for over {_TIMEOUTS.state_max_age_s:.0f} s"
+    if time.monotonic() - state["checked_at_s"] > VIP_STATE_MAX_AGE_S:
+        return f"holdfast-vip.service has not checked the address for over {VIP_STATE_MAX_AGE_S:.0f} s"
     problem: str | None = state["problem"]
     if problem is None and is_here and not state.get("is_delivered", True):
         return "the host has the address, but the provider does not deliver it there yet"

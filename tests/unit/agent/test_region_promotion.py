@@ -10,7 +10,6 @@ import pytest
 
 from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.features.backup.fallback import ArchiveFallback
 from holdfast.ha.observation import Observation
@@ -73,7 +72,7 @@ async def test_promotion_is_refused_if_the_region_changes_during_the_wait() -> N
 async def test_promotion_without_a_new_check_needs_skip_archive(
     o: Observation, check: ArchiveFallbackReport | None, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RegionCommandTimeouts, "archive_timeout_ms", 0)
+    monkeypatch.setattr("holdfast.agent.operator_requests.REGION_ARCHIVE_TIMEOUT_MS", 0)
     control = create_control([o] * 3, check)
     ok, message = await control.change_region(PROMOTE)
     assert not ok
@@ -102,7 +101,7 @@ async def test_promotion_waits_for_a_follower_that_reconnects_to_an_unpromotable
 async def test_promotion_is_refused_while_no_promotable_node_has_the_wal_of_the_relay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(RegionCommandTimeouts, "candidate_timeout_ms", 0)
+    monkeypatch.setattr("holdfast.agent.operator_requests.REGION_CANDIDATE_TIMEOUT_MS", 0)
     behind = unpromotable_relay(0xC0, 0x80)
     control = create_control([behind, replace(behind, policy=DEFAULT_POLICY)])
     ok, message = await control.change_region({**PROMOTE, "skip_archive": True})

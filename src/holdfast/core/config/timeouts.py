@@ -22,8 +22,6 @@ COMMAND_REQUEST_TIMEOUT_S = 2.0
 """Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
 STATUS_WAIT_S = 15.0
 """Time after which a view of the status no longer extends the timeout of a request to a live agent or proxy."""
-EVIDENCE_SHARING_S = 2.0
-"""Age up to which a running sample of a server also answers later requests."""
 STATUS_MAX_DCS_AGE_S = 0.5
 """Time for which the status may wait for an agent or proxy without reading etcd again afterwards."""
 COMMAND_DCS_TIMEOUT_MS = 10_000
@@ -80,117 +78,22 @@ WORKER_KEEPALIVE_S = 5.0
 """Interval at which an agent signals a command whose worker has no output."""
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
-CONSOLE_INTERVALS_S = {
-    "sessions": 1.0,
-    "status": 1,
-    "traffic": 1,
-    "readiness": 3,
-    "etcd": 5,
-    "findings": 5,
-    "queries": 10,
-    "slo": 10,
-    "incidents": 10,
-}
-"""Interval at which each section of the web console is collected while it has a viewer."""
-CONSOLE_WAIT_S = 0.3
-"""Time for which a poll of the console waits for new results before it returns the earlier ones."""
-CONSOLE_NODE_WAIT_S = 1.0
-"""Time for which the console waits for a node's sessions before it shows that node's earlier ones."""
-CONSOLE_ETCD_TIMEOUT_S = 3.0
-"""Time after which the console shows that an etcd member has not responded."""
-CONSOLE_RETENTION_S = 120.0
-"""Time for which an agent keeps the console's results without a poll, and a node's sessions without a new answer."""
-CONSOLE_SECTION_TIMEOUT_S = 60.0
-"""Longer than the waits for any one hung source, so that the data of the other sources is not discarded."""
-CONSOLE_IDLE_S = 90.0
-"""Time without a result after which the console's collector is ended. A background tab polls once a minute."""
-FINDINGS_INTERVAL_S = 60.0
-"""Interval at which the primary's agent collects the findings for the metrics and the event log."""
-CREATION_STEP_TIMEOUT_S = 120.0
-"""Time without progress after which the missing parts of a new cluster are reported as alarms."""
-SCHEDULED_CHECKS_DELAY_S = 300.0
-"""Time before a new primary's first setup and tuning checks."""
-SCHEDULED_CHECKS_INTERVAL_S = 3600.0
-SCHEDULED_CHECKS_TIMEOUT_S = 1800.0
-SCHEDULED_CHECKS_WAIT_S = 20.0
-"""Time for which `holdfast check` waits for new results of those checks before it shows the earlier ones."""
-FIRST_CHECKS_WAIT_S = 180.0
-"""Further wait if there are no earlier results, and nothing serious to report."""
+COLLECTOR_SECTION_TIMEOUT_S = 60.0
+"""Longer than a collector's waits for any one hung source, so that the data of the others is not discarded."""
+COLLECTOR_IDLE_S = 90.0
+"""Time without a result after which a collector is ended. A console in a background tab polls once a minute."""
 RELATION_NAMES_TIMEOUT_MS = 500
 """Time for looking up the tables of lock waits. It is short, because the catalog itself may be locked."""
 RELATION_NAMES_TTL_S = 60.0
 """Time for which those names are reused, so that a lasting lock queue causes few logins."""
-ADVICE_UNPACED_S = 10.0
-"""Time for which the scheduled tuning checks examine databases without a pause."""
 BUDGET_SAVE_INTERVAL_S = 60
 """Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
 BUDGET_IDLE_SAVE_INTERVAL_S = 600
-GAME_DAY_POLL_INTERVAL_S = 2.0
-GAME_DAY_SETTLE_MS = 3000
-"""Time after a rejoin by which the proxies and the agents have recorded the events of a game day."""
-GAME_DAY_RECOVERY_TIMEOUT_MS = 1_800_000
-"""Time after which a game day fails unless the cluster is healthy again."""
-JOB_LEASE_S = 15
-"""Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
-BACKUP_LISTING_TIMEOUT_MS = 120_000
-PIN_REMOVAL_TIMEOUT_S = 10
-"""Time for which a restore that has ended or was cancelled waits for a repository that may hang."""
-CONFIGURATION_POLL_INTERVAL_S = 0.5
-"""Interval at which the primary looks for changes of the configuration to store with the backups."""
-BACKUP_NEW_EPOCH_INTERVAL_S = 1
-"""Until a node serves in a new epoch. After an upgrade, archiving waits for the schedule's next evaluation."""
-BACKUP_SCHEDULE_INTERVAL_S = 10
-JOB_POLL_INTERVAL_S = 0.2
-JOB_REQUEST_TIMEOUT_MS = 15_000
-ISOLATED_QUERY_TIMEOUT_S = 10
-"""Time for a catalog query on the delayed standby or a temporary server, which a replayed lock may block."""
-REPLAY_STALL_TIMEOUT_S = 300
-"""Time without progress after which the replay of a rescue fails, and the delayed standby is reported."""
-ARCHIVE_BATCH_TIMEOUT_S = 600
-FALLBACK_CHECK_INTERVAL_S = 60
-"""Interval at which a relay that streams checks that it could read the other region's archive."""
-FALLBACK_POLL_INTERVAL_S = 0.1
-DELAYED_STANDBY_INTERVAL_S = 1.0
-DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
-POLICY_POLL_INTERVAL_MS = 1000
-"""Interval at which a background service that the policy has turned off looks for a change."""
-STATISTICS_INTERVAL_S = 5
-"""Interval at which an agent samples the server's statistics and the host for its metrics."""
-APPLY_READY_TIMEOUT_S = 120
-"""Time for which `holdfast apply` waits for a primary, a new agent, or a standby that its next step needs."""
-APPLY_LOCK_TIMEOUT_S = 30
-"""Limit on its waits for a lock, which any role can hold on its own catalog row."""
 
 INVENTORY_TIMEOUT_S = 60
 """Time for connecting to one database and listing its objects."""
 INVENTORY_REQUEST_TIMEOUT_MS = 600_000
 """The same for all databases of a server."""
-DUMP_CATCH_UP_TIMEOUT_S = 10
-"""Time for which a logical backup waits for the replay of a standby before it uses the primary."""
-DOCTOR_TIMEOUT_S = 10
-"""Time for one connection attempt or query of `holdfast check setup`."""
-ADVICE_QUERY_TIMEOUT_MS = 20_000
-ADVICE_LOCK_TIMEOUT_MS = 100
-"""Well below deadlock_timeout: the tuning checks lock many sequences, and must give way to a migration."""
-ADVICE_YIELD_INTERVAL_S = 0.5
-"""Interval at which the tuning checks look for a statement that needs their database to be unused."""
-ADVICE_SAMPLE_INTERVAL_S = 0.1
-"""Interval at which `holdfast check tuning` samples the writing sessions."""
-STATEMENT_SNAPSHOT_INTERVAL_S = 300
-STATEMENT_CACHE_S = 5
-"""Time for which an agent answers requests from the same reading of pg_stat_statements."""
-PLANNING_TIMEOUT_MS = 60_000
-"""Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
-STATEMENTS_REQUEST_TIMEOUT_MS = 3000
-ACTIVITY_SAMPLE_INTERVAL_MS = 1000
-ACTIVITY_QUERY_TIMEOUT_MS = 10_000
-"""Time for a sample, which can wait for a starved backend's lightweight lock. A timeout would cost a new login."""
-ACTIVITY_LOCK_INTERVAL_S = 5
-"""Shortest interval between two blocking trees in the activity history, because reading one locks the lock table."""
-ACTIVITY_SAVE_INTERVAL_MS = 5000
-"""Interval at which the activity history is stored, and copied from the primary."""
-ACTIVITY_DISK_TIMEOUT_MS = 2000
-ACTIVITY_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
 RESTART_SIGNAL_DELAY_S = 1.0
@@ -202,24 +105,6 @@ DETACHED_PROXY_EXIT_S = 60.0
 FINAL_ERROR_DELAY_S = 1.0
 """Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
 
-MIGRATION_CONNECT_TIMEOUT_S = 35
-"""Time for one connection attempt of a migration, which a proxy may hold during a failover."""
-MIGRATION_RECONNECT_TIMEOUT_S = 120
-MIGRATION_MAX_RETRY_DELAY_S = 1.0
-"""Longest pause between a migration's attempts to get a lock."""
-MIGRATION_MAX_COMMIT_S = 0.5
-"""Duration of a test commit above which a migration reports that it waits for the standbys."""
-MIGRATION_REHEARSAL_TIMEOUT_MS = 20_000
-"""Time after which a query or a DO block is skipped in the rehearsal on a copy of the schema."""
-MIGRATION_SAMPLE_INTERVAL_S = 0.5
-"""Interval at which batched work reads the replica lag and the clients' latency."""
-MIGRATION_REPORT_INTERVAL_S = 5.0
-MIGRATION_IDLE_TIMEOUT_MS = 20_000
-"""Time after which the server ends a transaction of a migration that has stopped responding, and releases its locks."""
-MIGRATION_KEY_CHECK_TIMEOUT_MS = 1000
-"""Time for which clients wait while their last writes are checked against a new foreign key. It is then tried again."""
-MIGRATION_SWAP_IDLE_TIMEOUT_MS = 5000
-"""Time after which the server ends a swap whose command has stopped responding, and releases its locks."""
 MIN_CREDENTIALS_PAUSE_S = 2.0
 MAX_CREDENTIALS_PAUSE_S = 300.0
 """Bounds of the doubling pause after a server has refused a session's LDAP password; attempts can lock the account."""
@@ -229,6 +114,14 @@ CLIENT_STALENESS_MAX_S = 300
 
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
+CANARY_PERIOD_MS = 1000
+"""Length of the periods in which the canary and the unchanged standbys are compared."""
+REGION_ARCHIVE_TIMEOUT_MS = 30_000
+"""Time without progress for which a relay replays the archive before a promotion. A dead stream takes 5 s to end."""
+REGION_CANDIDATE_TIMEOUT_MS = 20_000
+"""Time for which an agent lets the node to promote catch up with the relay. It is below the request's timeout."""
+VIP_STATE_MAX_AGE_S = 30.0
+"""Time without a check of the virtual address after which the proxy reports its service as hung."""
 
 
 @add_fields(lambda feature: feature.timeouts)
@@ -407,14 +300,6 @@ class Timeouts(Extensible):
     """Time to wait for killed processes to exit. A process in uninterruptible sleep may never do so."""
     log_prune_interval_ms: ClassVar[int] = 60_000
     """Interval between removals of old server log files."""
-    diagnostics_timeout_ms: ClassVar[int] = 1500
-    """Time for a diagnostic snapshot of a failing primary, which may be stopped at any moment."""
-    urgent_capture_timeout_ms: ClassVar[int] = 500
-    """Time for the capture of a node that a promotion or the quorum is waiting for; enough for the small files."""
-    urgent_snapshot_timeout_ms: ClassVar[int] = 2000
-    """Time for the volume snapshot of such a node."""
-    capture_retry_interval_ms: ClassVar[int] = 1000
-    """Interval between attempts at a capture whose directory is not writable."""
     subscription_check_interval_ms: ClassVar[int] = 100
     """Interval at which the primary's agent checks the subscriptions while one is enabled."""
     subscription_stall_timeout_ms: ClassVar[int] = 1000
@@ -436,42 +321,12 @@ class Timeouts(Extensible):
     """Duration of the leader lease with which an asynchronous primary bridges a planned restart of its agent."""
     config_status_interval_ms: ClassVar[int] = 10_000
     """Interval between checks for a pending restart that was caused outside Holdfast."""
-    response_interval_ms: ClassVar[int] = 2000
-    """Interval at which an agent checks free space, memory and lag for the first response."""
     firewall_renewal_interval_ms: ClassVar[int] = 10_000
     """Interval at which an isolated node installs its table again, since a restart of holdfast-helper removes it."""
-    volume_retry_interval_ms: ClassVar[int] = 60_000
-    """Interval between attempts to grow a volume, or to remove a snapshot."""
     grow_timeout_ms: ClassVar[int] = 600_000
     """Time for the script that grows a volume. A provider's API can take minutes."""
-    min_response_interval_ms: ClassVar[int] = 250
-    """That interval when a volume has little free space."""
-    evidence_sample_interval_ms: ClassVar[int] = 200
-    """Interval between the samples of the sessions for `holdfast check now`."""
-    evidence_timeout_ms: ClassVar[int] = 10_000
-    """Time for an agent to return those samples."""
-    deadlock_check_interval_ms: ClassVar[int] = 2000
-    """Interval at which the primary's agent checks for new deadlocks."""
-    slot_sample_interval_ms: ClassVar[int] = 500
-    """Interval at which the primary's agent samples the logical slots."""
-    slot_sync_interval_ms: ClassVar[int] = 900
-    """Minimum interval at which a standby advances its copies of the logical slots."""
     slot_report_timeout_ms: ClassVar[int] = 5000
     """Age at which a standby's report of its copies is no longer trusted."""
-    slot_creation_timeout_ms: ClassVar[int] = 30_000
-    """Time that a standby waits for the consumer to reach a new copy, before it restarts to load the slot's files."""
-    slot_ready_timeout_ms: ClassVar[int] = 60_000
-    """Time that a standby may take to copy a logical slot before a warning is raised."""
-    slot_restart_interval_ms: ClassVar[int] = 300_000
-    """Delay before a standby restarts again for a logical slot that the previous restart did not make ready."""
-    slot_promotion_timeout_ms: ClassVar[int] = 500
-    """Time that dropping unusable copies of logical slots may delay a promotion."""
-    consumer_silence_timeout_ms: ClassVar[int] = 3000
-    """Time after which a consumer that has disconnected, or that used to reply frequently, counts as stalled."""
-    consumer_confirm_timeout_ms: ClassVar[int] = 60_000
-    """Time after which a consumer that confirms nothing counts as stalled."""
-    index_advice_timeout_ms: ClassVar[int] = 60_000
-    """Time for planning a statement to suggest an index, which takes several logins on a saturated server."""
     walsender_idle_timeout_ms: ClassVar[int] = 1500
     """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
     streaming.
@@ -521,22 +376,6 @@ _MIN_RATIOS = (
     ("unreachable_timeout_ms", "probe_timeout_ms", 1, "otherwise a hanging probe delays the next one"),
     ("storage_stall_timeout_ms", "confirmed_storage_stall_timeout_ms", 1, "a confirmed stall must be detected first"),
 )
-
-
-class CanaryTimeouts:
-    """Intervals and limits of a canary. They are not settings."""
-
-    period_ms: ClassVar[int] = 1000
-    """Length of the periods in which the canary and the unchanged standbys are compared."""
-    poll_interval_ms: ClassVar[int] = 200
-    trial_timeout_ms: ClassVar[int] = 10_000
-    """Time without a request from the command after which the agent rolls the change back."""
-    route_lease_s: ClassVar[int] = 20
-    """Time for which the proxies keep limiting the canary's share. It outlasts `trial_timeout_ms`."""
-    max_suspension_ms: ClassVar[int] = 120_000
-    """Time for which the comparison waits for the end of failovers."""
-    result_lease_s: ClassVar[int] = 3600
-    """Time for which `holdfast status` shows the result."""
 
 
 class CommandTimeouts(BaseModel):
@@ -724,71 +563,6 @@ class ProxyTimeouts:
 
 
 @dataclass(frozen=True, slots=True)
-class UpgradeCopyTimeouts:
-    """Limits of the preflight and the physical copy of a major upgrade. They are not settings."""
-
-    lock_timeout_ms: ClassVar[int] = 10_000
-    extension_lock_timeout_ms: ClassVar[int] = 1000
-    """Time for which clients may queue behind the update of an extension."""
-    agent_start_timeout_ms: ClassVar[int] = 30_000
-    """Time for which the preflight waits for the target's etcd and agents."""
-    poll_interval_ms: ClassVar[int] = 250
-    follow_interval_ms: ClassVar[int] = 2000
-    """Interval at which the source releases the WAL that the copy has received."""
-
-
-@dataclass(frozen=True, slots=True)
-class InPlaceUpgradeTimeouts:
-    """Limits of a major upgrade in place. They are not settings."""
-
-    min_conversion_s: ClassVar[float] = 120.0
-    estimate_factor: ClassVar[int] = 10
-    """A conversion is abandoned after this multiple of its estimate, but not before ``min_conversion_s``."""
-    restart_s: ClassVar[float] = 5.0
-    """The part of the estimate for stopping and starting the servers, which the rehearsal does not measure."""
-    settle_s: ClassVar[float] = 120.0
-    """Time without progress for which the command waits for the servers to return."""
-    silence_s: ClassVar[float] = 15.0
-    """Time for which it waits for an agent that has stopped responding."""
-    poll_s: ClassVar[float] = 0.25
-
-
-@dataclass(frozen=True, slots=True)
-class KubernetesTimeouts:
-    """Limits of the Helm chart's Jobs and pods. They are not settings."""
-
-    poll_interval_s: ClassVar[int] = 1
-    request_timeout_s: ClassVar[int] = 30
-    api_outage_timeout_s: ClassVar[int] = 300
-    """Time for which a request is repeated while the API server is unavailable."""
-
-
-@dataclass(frozen=True, slots=True)
-class RegionCommandTimeouts:
-    """Limits of ``holdfast region``. They are not settings."""
-
-    poll_interval_ms: ClassVar[int] = 100
-    poll_timeout_ms: ClassVar[int] = 3000
-    request_timeout_ms: ClassVar[int] = 30_000
-    refusal_timeout_ms: ClassVar[int] = 5000
-    """Time for which a refused request is repeated. A node's state takes two polls to reach the other region."""
-    connect_timeout_s: ClassVar[int] = 10
-    start_timeout_ms: ClassVar[int] = 60_000
-    """Time for which ``add`` waits for the new region's etcd and agents."""
-    progress_timeout_ms: ClassVar[int] = 600_000
-    """Time without a change in any node after which a command stops waiting."""
-    fence_timeout_ms: ClassVar[int] = 15_000
-    """The same, while the other region stops its primary."""
-    archive_timeout_ms: ClassVar[int] = 30_000
-    """The same, while the relay replays the archive before a promotion. A dead stream takes 5 s of it to end."""
-    candidate_timeout_ms: ClassVar[int] = 20_000
-    """Time for which an agent lets the node to promote catch up with the relay. It is below the request's timeout."""
-    fencing_timeout_s: ClassVar[int] = 60
-    """Default time for a fencing command."""
-    kill_timeout_ms: ClassVar[int] = 2000
-
-
-@dataclass(frozen=True, slots=True)
 class ProcedureTimeouts:
     """Limits of resumable procedures and of holds. They are not settings."""
 
@@ -828,50 +602,6 @@ class DrainTimeouts:
 
 
 @dataclass(frozen=True, slots=True)
-class CutoverTimeouts:
-    """Limits of the logical replication and the cutover of a major upgrade. They are not settings."""
-
-    max_stall_ms: int = 3000
-    """Default time after which an attempt to switch clusters is given up, if necessary by an agent."""
-    cutover_timeout_s: int = 60
-    """Default time for which a cutover waits for a low lag and makes further attempts."""
-    retry_interval_ms: int = 1000
-    lock_timeout_ms: int = 100
-    """Time for which clients may have to queue behind a request for a lock."""
-    lock_retry_ms: int = 200
-    lock_wait_ms: int = 60_000
-    """Time for which such a request is repeated."""
-    poll_interval_ms: int = 250
-    settle_interval_ms: int = 2000
-    """Interval at which an agent applies the DCS record to its fence and advances the idle slots."""
-    settle_timeout_ms: int = 30_000
-    primary_wait_ms: int = 30_000
-    slot_copy_wait_ms: int = 120_000
-    """Time for which `start` waits for the standbys to copy the slots, which may need their restart."""
-    stalled_ms: int = 300_000
-    """Time without progress after which a subscription counts as stopped. One large transaction makes none."""
-
-
-@dataclass(frozen=True, slots=True)
-class ImportTimeouts:
-    """Limits of ``holdfast adopt --from``. They are not settings."""
-
-    lock_timeout_ms: ClassVar[int] = 120_000
-    """Longer than the source needs to notice a lost host, which is ten times ``keepalive_s``."""
-    keepalive_s: ClassVar[int] = 10
-    session_exit_s: ClassVar[float] = 3
-    """Time for which a cutover waits for the source's sessions to end."""
-    sample_interval_s: ClassVar[float] = 3
-    status_interval_s: ClassVar[float] = 1
-    stalled_s: ClassVar[float] = 120
-    """Time for which the workers of the subscriptions may keep failing. Slow ones have no limit."""
-    cutover_stalled_s: ClassVar[float] = 15
-    retries: ClassVar[int] = 200
-    retry_interval_s: ClassVar[float] = 3
-    """With ``retries``, this outlasts a restart of the source."""
-
-
-@dataclass(frozen=True, slots=True)
 class ApplicationTimeouts:
     """Timeouts in the connection strings that ``init`` and ``status`` print."""
 
@@ -883,60 +613,6 @@ class ApplicationTimeouts:
     keepalive_count: int = 30
     unacknowledged_s: int = 10
     """`tcp_user_timeout`. It also limits the number of lost keepalives, and the time for which a send may block."""
-
-
-@dataclass(frozen=True, slots=True)
-class VipTimeouts:
-    """Timeouts of the virtual address. The first three must be the same on all hosts."""
-
-    advertisement_interval_ms: int = 100
-    takeover_ms: int = 800
-    """Time without advertisements. With the delay for the priority, it ends before a client repeats its SYN (1 s)."""
-    fence_ms: int = 700
-    """Time for which another host's advertisement suppresses this host's; it must end before a takeover."""
-    isolation_ms: int = 3000
-    """Time without any incoming packet after which a host stops advertising."""
-    rejoin_ms: int = 1500
-    """Time for which it then listens. The holder must find it again, and Linux repeats an ARP request after 1 s."""
-    poll_interval_s: float = 1.0
-    confirmation_s: float = 0.9
-    """Time after which a second poll confirms the first."""
-    filter_check_polls: int = 5
-    """Polls between a working backup's readings of the packet filter. Any other host reads it at every poll."""
-    fault_s: float = 5.0
-    """Time for which checks must fail before a report and a repair. Waiting for a CPU does not count."""
-    recovery_s: float = 3.5
-    """Time for which they must then succeed. A host that keeps claiming the address seems to work in between."""
-    repair_interval_s: float = 30.0
-    """Minimum time between restarts of keepalived that do not help."""
-    state_max_age_s: float = 30.0
-    """Time without a check after which the proxy reports the service as hung."""
-    probe_max_age_s: float = 5.0
-    blocked_path_s: float = 15.0
-    """Time for which probes must be missing. A stopped host stays listed for up to twice ``probe_max_age_s``."""
-    service_interval_s: float = 5.0
-    backup_service_rounds: int = 3
-    """Such intervals between the checks of a healthy host without the address. Each costs two TLS handshakes."""
-    unhealthy_s: float = 30.0
-    """Timeout of the proxy's health check, and the time for which it must then keep failing."""
-    resign_interval_s: float = 60.0
-    """Minimum time between attempts to move an unused address off the primary."""
-    introduction_polls: int = 5
-    """Polls for which a starting host that hears no holder only sends probes, so that a holder can learn of it."""
-    unheard_holder_s: float = 7.0
-    """Time without advertisements after which a report of a holder counts. It must exceed ``probe_max_age_s``."""
-    peer_max_age_s: float = 3600.0
-    """Time without probes after which a peer that is not configured is forgotten."""
-    hook_s: float = 60.0
-    hook_check_s: float = 5.0
-    hook_rehearsal_s: float = 60.0
-    """Interval of a backup's calls of the hook, and the longest pause before a holder takes the address back."""
-    hook_failure_s: float = 15.0
-    """Time for which a holder's attempts to move the address must fail before it lets another host try."""
-    hook_penalty_s: float = 300.0
-    """Time for which it then leaves the address to the others, and reports the failure."""
-    read_only_move_s: float = 60.0
-    """Time after which the health of a proxy without a primary is no remnant of the time before a partition."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,6 @@ from typing import Protocol
 import structlog
 
 from holdfast.api.service import AgentContext, NotPrimaryError
-from holdfast.core.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.cluster_state import NodeRecord, Region
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -39,6 +38,7 @@ from holdfast.features.backup.repository import (
 from holdfast.features.backup.rules import qualify_findings
 from holdfast.features.backup.segments import LocalWal, SegmentFetcher
 from holdfast.features.backup.settings import ArchiveTimeoutSettings, BackupSettings
+from holdfast.features.backup.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.features.backup.types import BackupSource, ClusterIdentity, RepositoryRecord
 from holdfast.ha.observation import Observation
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot

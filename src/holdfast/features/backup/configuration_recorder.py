@@ -14,7 +14,6 @@ from typing import Final
 
 from holdfast.api.procedure.types import ProcedureRecord
 from holdfast.api.service import AgentContext, NotPrimaryError
-from holdfast.core.config.timeouts import CONFIGURATION_POLL_INTERVAL_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.findings import Finding, Severity
@@ -30,6 +29,10 @@ from holdfast.postgres.operator_files import has_access
 from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
+
+CONFIGURATION_POLL_INTERVAL_S = 0.5
+"""Interval at which the primary looks for changes of the configuration to store with the backups."""
+
 
 _MAX_PENDING: Final = 100
 """Versions that are kept in memory while the repository is unreachable."""

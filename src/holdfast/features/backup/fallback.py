@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S, FALLBACK_CHECK_INTERVAL_S, FALLBACK_POLL_INTERVAL_S
 from holdfast.core.model.archive import ArchiveFallbackReport, ArchiveState, FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import BackupError, HoldfastError
@@ -28,6 +27,7 @@ from holdfast.features.backup.planning import Archive
 from holdfast.features.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.features.backup.segments import holds_segment, install_segment
 from holdfast.features.backup.settings import BackupSettings
+from holdfast.features.backup.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, poll_server
 from holdfast.postgres.wal.timelines import find_timeline_at, install_history, read_newest_history
@@ -36,6 +36,11 @@ from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
+
+FALLBACK_CHECK_INTERVAL_S = 60
+"""Interval at which a relay that streams checks that it could read the other region's archive."""
+FALLBACK_POLL_INTERVAL_S = 0.1
+
 
 _PURPOSE: Final = "archive fallback"
 _BATCH_SEGMENTS: Final = 8

@@ -19,7 +19,6 @@ from aiohttp import web
 from pydantic import JsonValue, ValidationError
 
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import JOB_LEASE_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import (
     BackupError,
@@ -36,6 +35,10 @@ from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
+
+JOB_LEASE_S = 15
+"""Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
+
 
 RequestT = TypeVar("RequestT")
 _KEPT_JOBS: Final = 20

@@ -16,18 +16,8 @@ from typing import TypeVar
 
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError, retry_on_timeout
 from holdfast.api.client import ClusterClient
-from holdfast.api.inventory import (
-    fetch_unlogged_relations,
-)
-from holdfast.core.config.timeouts import (
-    BACKUP_LISTING_TIMEOUT_MS,
-    DUMP_CATCH_UP_TIMEOUT_S,
-    JOB_REQUEST_TIMEOUT_MS,
-)
-from holdfast.core.model.errors import (
-    BackupError,
-    ConfigurationError,
-)
+from holdfast.api.inventory import fetch_unlogged_relations
+from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.quoting import format_name
@@ -46,6 +36,7 @@ from holdfast.features.backup.repository import open_repository as open_reposito
 from holdfast.features.backup.rules import plan_expiry
 from holdfast.features.backup.segments import LocalWal, holds_segment
 from holdfast.features.backup.summary import BackupListing, ExpiryPlan
+from holdfast.features.backup.timeouts import BACKUP_LISTING_TIMEOUT_MS
 from holdfast.features.backup.types import (
     JOB_PATH,
     LISTING_PATH,
@@ -65,6 +56,11 @@ from holdfast.postgres.wal.timelines import parse_history
 from holdfast.system.account import resolve_os_user
 from holdfast.system.threads import run_in_thread
 from holdfast.system.waiting import Wait
+
+JOB_REQUEST_TIMEOUT_MS = 15_000
+DUMP_CATCH_UP_TIMEOUT_S = 10
+"""Time for which a logical backup waits for the replay of a standby before it uses the primary."""
+
 
 T = TypeVar("T")
 MAX_RESTORE_POINT_BYTES = 63

@@ -30,7 +30,6 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
-from holdfast.core.config.timeouts import PIN_REMOVAL_TIMEOUT_S
 from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.errors import (
     BackupError,
@@ -57,6 +56,10 @@ from holdfast.features.backup.types import (
 )
 from holdfast.postgres.wal.timelines import format_history_name, parse_history
 from holdfast.system.disk import run_on_disk_thread
+
+PIN_REMOVAL_TIMEOUT_S = 10
+"""Time for which a restore that has ended or was cancelled waits for a repository that may hang."""
+
 
 RecordT = TypeVar("RecordT", bound=JsonRecord)
 PIN_LIFETIME_S = 3 * 86400

@@ -18,12 +18,6 @@ from aiohttp import web
 
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import (
-    BACKUP_LISTING_TIMEOUT_MS,
-    BACKUP_NEW_EPOCH_INTERVAL_S,
-    BACKUP_SCHEDULE_INTERVAL_S,
-    JOB_POLL_INTERVAL_S,
-)
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import (
     BackupError,
@@ -46,6 +40,7 @@ from holdfast.features.backup.recovery import find_programs
 from holdfast.features.backup.repository import NewVersionError, Repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.summary import Attempts, BackupListing, BackupSummary, EarlierVersion, ExpiryPlan
+from holdfast.features.backup.timeouts import BACKUP_LISTING_TIMEOUT_MS
 from holdfast.features.backup.types import (
     NOT_CONFIGURED,
     BackupKind,
@@ -68,6 +63,12 @@ from holdfast.system.priority import low_priority
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
+
+BACKUP_NEW_EPOCH_INTERVAL_S = 1
+"""Until a node serves in a new epoch. After an upgrade, archiving waits for the schedule's next evaluation."""
+BACKUP_SCHEDULE_INTERVAL_S = 10
+JOB_POLL_INTERVAL_S = 0.2
+
 
 T = TypeVar("T")
 _JobFunction = Callable[[BackupRequest, JobProgress], Awaitable[object]]

@@ -18,13 +18,14 @@ from holdfast.api.procedure.types import PlannedStep, ProcedureKind, ProcedureRe
 from holdfast.api.requests import require_operator_right
 from holdfast.cluster.cluster_config import ConfigChangeResult, change_config, read_config
 from holdfast.cluster.restart import restart_node
-from holdfast.core.config.timeouts import CanaryTimeouts, Timeouts
+from holdfast.core.config.timeouts import CANARY_PERIOD_MS, Timeouts
 from holdfast.core.model.cluster_config import NEW_BINARIES
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.features.canary import rules
 from holdfast.features.canary.preflight import CanaryPlan, list_readable_standbys
+from holdfast.features.canary.timeouts import CanaryTimeouts
 from holdfast.features.canary.traffic import ReadTraffic
 from holdfast.features.canary.types import (
     TRIAL_PATH,
@@ -130,7 +131,7 @@ async def _skip() -> None:
 
 
 async def _send(cluster: ClusterClient, node: str, request: TrialRequest) -> TrialStatus:
-    timeout_ms = Timeouts.config_check_timeout_ms if request.action != "renew" else 3 * CanaryTimeouts.period_ms
+    timeout_ms = Timeouts.config_check_timeout_ms if request.action != "renew" else 3 * CANARY_PERIOD_MS
     agent = cluster.agent_client(node)
     return await agent.call("POST", TRIAL_PATH, TrialStatus.from_json, HoldfastError, timeout_ms, body=asdict(request))
 
@@ -202,7 +203,7 @@ class _Canary:
         ]
 
     async def renew_trial(self) -> None:
-        async for _ in schedule.every(CanaryTimeouts.period_ms / 1000):
+        async for _ in schedule.every(CANARY_PERIOD_MS / 1000):
             with contextlib.suppress(HoldfastError):
                 await _send(self._cluster, self._plan.node, TrialRequest(self.canary_id, "renew"))
 
@@ -310,7 +311,7 @@ class _Canary:
                 break
             self.traffic.set_share(0)
             await self._procedure.report("suspended until there is a primary with two readable standbys")
-            await schedule.back_off(CanaryTimeouts.period_ms / 1000)
+            await schedule.back_off(CANARY_PERIOD_MS / 1000)
         if assessment.result is not CanaryResult.PASSED:
             raise _NotPassedError(assessment)
         self.assessment = assessment

@@ -14,12 +14,12 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import CanaryTimeouts
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.features.canary import routes
+from holdfast.features.canary.timeouts import CanaryTimeouts
 from holdfast.features.canary.types import TrialRequest, TrialStatus
 from holdfast.postgres.installation import Installation, inspect_bin_dir
 from holdfast.postgres.instance import Instance

@@ -7,10 +7,11 @@ from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
-from holdfast.core.config.timeouts import CanaryTimeouts, Timeouts
+from holdfast.core.config.timeouts import CANARY_PERIOD_MS, Timeouts
 from holdfast.core.model.canary import CanaryRoute
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.features.canary.timeouts import CanaryTimeouts
 from holdfast.features.canary.types import Histograms, Period, Stage
 from holdfast.system import schedule
 
@@ -30,7 +31,7 @@ class ReadTraffic:
 
     async def measure(self, stage: Stage) -> Period:
         """Wait for one period, and return the reads that the responding proxies have counted since the last call."""
-        await schedule.delay(CanaryTimeouts.period_ms / 1000)
+        await schedule.delay(CANARY_PERIOD_MS / 1000)
         statements: dict[str, Histograms] = {}
         previous = self._counts
         self._counts = {}

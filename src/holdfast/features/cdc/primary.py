@@ -16,6 +16,7 @@ from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.features.cdc import rules
 from holdfast.features.cdc.queries import SlotStore
+from holdfast.features.cdc.timeouts import SLOT_SYNC_INTERVAL_MS
 from holdfast.features.cdc.types import (
     Slot,
     SlotMarker,
@@ -30,6 +31,9 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.logical_slots import is_logical
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
 from holdfast.system.clock import monotonic_ms
+
+SLOT_READY_TIMEOUT_MS = 60_000
+"""Time that a standby may take to copy a logical slot before a warning is raised."""
 
 
 class PrimarySlots:
@@ -224,7 +228,7 @@ class PrimarySlots:
             return "no restart was requested"
         blocker = rules.find_standby_restart_blocker(self._require_observation(), request.node, self._restarting[0])
         if blocker is None:
-            self._restarting = request.node, now_ms + Timeouts.slot_ready_timeout_ms
+            self._restarting = request.node, now_ms + SLOT_READY_TIMEOUT_MS
         return blocker
 
     def _find_problem(self, slot: Slot, node: str) -> str | None:
@@ -239,7 +243,7 @@ class PrimarySlots:
         """Sample the slots, record them unless the DCS is unavailable, and describe them."""
         await self.refresh()
         with contextlib.suppress(HoldfastError, TimeoutError):
-            async with asyncio.timeout(Timeouts.slot_sync_interval_ms / 1000):
+            async with asyncio.timeout(SLOT_SYNC_INTERVAL_MS / 1000):
                 await self.store_registry(force=True)
         return self._build_report()
 
@@ -272,5 +276,5 @@ class PrimarySlots:
             elif slot.walsender_pid is None and slot.is_unprotected and not report.is_async:
                 yield rules.describe_unprotected_slot(slot.name)
         for status in report.slots:
-            is_overdue = now_ms - since_ms.get(status.name, now_ms) >= Timeouts.slot_ready_timeout_ms
+            is_overdue = now_ms - since_ms.get(status.name, now_ms) >= SLOT_READY_TIMEOUT_MS
             yield from rules.list_findings(status, is_overdue=is_overdue)

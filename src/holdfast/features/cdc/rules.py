@@ -6,13 +6,20 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.features.cdc.types import Slot, SlotGap, SlotMarker, SlotRegistry, SlotStatus, SyncResponse
 from holdfast.ha.observation import Observation
 from holdfast.ha.restart_order import find_restart_blocker, is_needed_by_quorum
+
+SLOT_RESTART_INTERVAL_MS = 300_000
+"""Delay before a standby restarts again for a logical slot that the previous restart did not make ready."""
+CONSUMER_SILENCE_TIMEOUT_MS = 3000
+"""Time after which a consumer that has disconnected, or that used to reply frequently, counts as stalled."""
+CONSUMER_CONFIRM_TIMEOUT_MS = 60_000
+"""Time after which a consumer that confirms nothing counts as stalled."""
+
 
 STALL_LAG_BYTES: Final = 16 * 1024**2
 """Lag that the agent's heartbeats take hours to produce. Some consumers confirm nothing while their tables are idle."""
@@ -172,7 +179,7 @@ class SlotRestart:
 
 def may_restart_again(last: SlotRestart | None, epoch: int, now_ms: int) -> bool:
     """Return whether a standby may restart for a slot. A change of primary can discard the last restart's copy."""
-    return last is None or last.epoch != epoch or now_ms - last.at_ms >= Timeouts.slot_restart_interval_ms
+    return last is None or last.epoch != epoch or now_ms - last.at_ms >= SLOT_RESTART_INTERVAL_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,18 +209,18 @@ def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, 
         after = replace(after, replied_ms=now_ms, regular_since_ms=now_ms, connection_changed_ms=now_ms)
         after = replace(after, has_disconnected=slot.walsender_pid is None)
     elif slot.reply_time != previous.reply_time:
-        is_frequent = now_ms - before.replied_ms < Timeouts.consumer_silence_timeout_ms
+        is_frequent = now_ms - before.replied_ms < CONSUMER_SILENCE_TIMEOUT_MS
         after = replace(after, replied_ms=now_ms, regular_since_ms=before.regular_since_ms if is_frequent else now_ms)
         # A consumer that fails right after each connection remains stalled.
-        if now_ms - after.connection_changed_ms >= Timeouts.consumer_silence_timeout_ms:
+        if now_ms - after.connection_changed_ms >= CONSUMER_SILENCE_TIMEOUT_MS:
             after = replace(after, stall_reason=None)
     return replace(after, stall_reason=_find_stall(after, lag_bytes, now_ms) or after.stall_reason)
 
 
 def _find_stall(activity: ConsumerActivity, lag_bytes: int, now_ms: int) -> str | None:
     slot = activity.slot
-    silence_ms = Timeouts.consumer_silence_timeout_ms
-    is_unconfirmed = now_ms - activity.confirmed_ms >= Timeouts.consumer_confirm_timeout_ms
+    silence_ms = CONSUMER_SILENCE_TIMEOUT_MS
+    is_unconfirmed = now_ms - activity.confirmed_ms >= CONSUMER_CONFIRM_TIMEOUT_MS
     if slot.is_invalidated or slot.is_table_sync:
         return None
     if slot.walsender_pid is None:
@@ -240,7 +247,7 @@ class InactiveUse:
 def track_inactive_use(use: InactiveUse, decoded_count: int, requested_ms: int, slowdown: int) -> InactiveUse:
     """Add the slot's count of decoded transactions, which was read after ``requested_ms``."""
     # An announced stream has yet to start, and PostgreSQL 14 publishes the counts with a delay.
-    if use.streamed_ms is not None and requested_ms - use.streamed_ms < Timeouts.consumer_silence_timeout_ms * slowdown:
+    if use.streamed_ms is not None and requested_ms - use.streamed_ms < CONSUMER_SILENCE_TIMEOUT_MS * slowdown:
         return use
     has_decoded = use.decoded_count is not None and decoded_count > use.decoded_count
     return InactiveUse(decoded_count=decoded_count, is_polled=use.is_polled or has_decoded)

@@ -12,7 +12,6 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
@@ -24,6 +23,7 @@ from holdfast.features.cdc import routes, rules
 from holdfast.features.cdc.primary import PrimarySlots
 from holdfast.features.cdc.queries import SlotStore, count_ready, read_unrecorded
 from holdfast.features.cdc.standby import StandbySlots
+from holdfast.features.cdc.timeouts import SLOT_SYNC_INTERVAL_MS
 from holdfast.features.cdc.types import SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.ha.observation import Observation
 from holdfast.postgres.instance import Instance
@@ -33,6 +33,11 @@ from holdfast.system.clock import monotonic_ms
 from holdfast.system.file_status import path_exists
 
 log = structlog.get_logger(__name__)
+
+SLOT_SAMPLE_INTERVAL_MS = 500
+"""Interval at which the primary's agent samples the logical slots."""
+SLOT_PROMOTION_TIMEOUT_MS = 500
+"""Time that dropping unusable copies of logical slots may delay a promotion."""
 
 
 class PrimaryClient(Protocol):
@@ -88,9 +93,9 @@ class SlotService:
     async def run(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:  # a slow DCS or statistics collector must not delay the samples
-                group.create_task(self._repeat(self._run_role, Timeouts.slot_sample_interval_ms))
-                group.create_task(self._repeat(self._store_registry, Timeouts.slot_sync_interval_ms))
-                group.create_task(self._repeat(self._detect_polling, Timeouts.slot_sync_interval_ms))
+                group.create_task(self._repeat(self._run_role, SLOT_SAMPLE_INTERVAL_MS))
+                group.create_task(self._repeat(self._store_registry, SLOT_SYNC_INTERVAL_MS))
+                group.create_task(self._repeat(self._detect_polling, SLOT_SYNC_INTERVAL_MS))
         finally:
             await self._standby.close()
             await self._client.close()
@@ -153,7 +158,7 @@ class SlotService:
         if self._primary is not None and (self._primary.epoch != agent.epoch or is_standby_region):
             self._primary = None
             self._report(())
-        is_due = monotonic_ms() - self._synchronized_ms >= Timeouts.slot_sync_interval_ms
+        is_due = monotonic_ms() - self._synchronized_ms >= SLOT_SYNC_INTERVAL_MS
         if is_standby_region:
             if self._instance.running and is_logical(self._instance):  # no consumer will advance the slots again
                 await self._standby.synchronize(SyncResponse(agent.epoch, (), Lsn(0), None))
@@ -203,7 +208,7 @@ class SlotService:
         store = SlotStore(self._instance)
         key = DcsKeys(self._agent.settings.cluster.name).logical_slots
         try:
-            async with asyncio.timeout(Timeouts.slot_promotion_timeout_ms / 1000):
+            async with asyncio.timeout(SLOT_PROMOTION_TIMEOUT_MS / 1000):
                 await self._standby.close()
                 slots = [slot for slot in (await store.list_slots("promotion")).values() if slot.marker is not None]
                 ready = [slot for slot in slots if slot.marker and slot.marker.is_ready and not slot.is_invalidated]
@@ -223,7 +228,7 @@ class SlotService:
         if not self._instance.configuration.needs_feedback:
             return 0
         try:
-            async with asyncio.timeout(Timeouts.slot_promotion_timeout_ms / 1000):
+            async with asyncio.timeout(SLOT_PROMOTION_TIMEOUT_MS / 1000):
                 return await self._instance.run_disk_io("ready slots", partial(count_ready, self._instance.layout))
         except (HoldfastError, OSError) as error:
             log.warning("slots.not_checked", error=str(error) or "timed out")

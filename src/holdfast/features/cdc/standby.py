@@ -30,6 +30,10 @@ from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
+SLOT_CREATION_TIMEOUT_MS = 30_000
+"""Time that a standby waits for the consumer to reach a new copy, before it restarts to load the slot's files."""
+
+
 STANDBY_DECODING_MAJOR: Final = 16
 _RESERVED_SLOTS: Final = len(AGENT_SLOTS)
 """Slots that copies leave unused, because the agent needs them after a promotion."""
@@ -207,7 +211,7 @@ class StandbySlots:
                 continue
             # A new slot would not know which prepared transactions the consumer has received.
             can_create = instance.installation.major >= STANDBY_DECODING_MAJOR and not source.two_phase
-            is_overdue = monotonic_ms() - copy.missing_since_ms >= Timeouts.slot_creation_timeout_ms
+            is_overdue = monotonic_ms() - copy.missing_since_ms >= SLOT_CREATION_TIMEOUT_MS
             copy.wants_files = is_overdue or not can_create
             if can_create:
                 created.add(source.name)

@@ -9,9 +9,11 @@ from http import HTTPStatus
 import aiohttp
 
 from holdfast.api.client import ClusterClient
-from holdfast.core.config.timeouts import CONSOLE_ETCD_TIMEOUT_S
 from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.dcs.etcd_gateway import build_tls_context
+
+CONSOLE_ETCD_TIMEOUT_S = 3.0
+"""Time after which the console shows that an etcd member has not responded."""
 
 
 async def read_etcd_members(cluster: ClusterClient) -> list[dict[str, object]]:

@@ -19,16 +19,28 @@ from aiohttp import web
 from holdfast.api.collector import Result, SectionSource
 from holdfast.api.service import build_error_response
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
-from holdfast.core.config.timeouts import (
-    CONSOLE_INTERVALS_S,
-    CONSOLE_RETENTION_S,
-    CONSOLE_SECTION_TIMEOUT_S,
-    CONSOLE_WAIT_S,
-)
+from holdfast.core.config.timeouts import COLLECTOR_SECTION_TIMEOUT_S
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.features.console import routes
 from holdfast.features.console.site import list_member_origins
+from holdfast.features.console.timeouts import CONSOLE_RETENTION_S
+
+CONSOLE_INTERVALS_S = {
+    "sessions": 1.0,
+    "status": 1,
+    "traffic": 1,
+    "readiness": 3,
+    "etcd": 5,
+    "findings": 5,
+    "queries": 10,
+    "slo": 10,
+    "incidents": 10,
+}
+"""Interval at which each section of the web console is collected while it has a viewer."""
+CONSOLE_WAIT_S = 0.3
+"""Time for which a poll of the console waits for new results before it returns the earlier ones."""
+
 
 MAX_PENDING: Final = 16
 _NO_STORE: Final = {"Cache-Control": "no-store"}
@@ -132,7 +144,7 @@ class ConsoleService:
     async def _relay(self, key: str, field: bytes) -> web.Response:
         if key in self._collector.pending or len(self._collector.pending) < MAX_PENDING:
             result = self._collector.request(key, self._get_topology())
-            await asyncio.wait([result], timeout=CONSOLE_SECTION_TIMEOUT_S)
+            await asyncio.wait([result], timeout=COLLECTOR_SECTION_TIMEOUT_S)
             if result.done():
                 is_ok, value = result.result()
                 if is_ok:

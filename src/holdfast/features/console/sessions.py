@@ -8,9 +8,12 @@ from dataclasses import asdict
 from typing import Any
 
 from holdfast.api.client import ClusterClient
-from holdfast.core.config.timeouts import CONSOLE_NODE_WAIT_S, CONSOLE_RETENTION_S
+from holdfast.features.console.timeouts import CONSOLE_RETENTION_S
 from holdfast.features.monitoring.operations import merge_sessions, read_current_sessions
 from holdfast.features.monitoring.types import CurrentSessions
+
+CONSOLE_NODE_WAIT_S = 1.0
+"""Time for which the console waits for a node's sessions before it shows that node's earlier ones."""
 
 
 class LatestSessions:

@@ -13,13 +13,16 @@ from typing import Final
 
 import psycopg
 
-from holdfast.core.config.timeouts import MIGRATION_KEY_CHECK_TIMEOUT_MS
 from holdfast.features.migrate.forms import Prebuilt, Reference, Table
 from holdfast.features.migrate.rewrite.definitions import query_catalog
 from holdfast.features.migrate.rewrite.preflight import check_login
 from holdfast.features.migrate.rewrite.rules import build_recorder, build_trigger, join_statements
 from holdfast.features.migrate.session import ConflictError, MigrationSession
 from holdfast.features.migrate.types import MigrationError, NoOnlineFormError
+
+MIGRATION_KEY_CHECK_TIMEOUT_MS = 1000
+"""Time for which clients wait while their last writes are checked against a new foreign key. It is then tried again."""
+
 
 _PROBLEMS: Final = """
 SELECT problem FROM pg_class, LATERAL (VALUES

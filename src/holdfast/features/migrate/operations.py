@@ -18,7 +18,6 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import Procedure, open_procedure
 from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import require_operator_right
-from holdfast.core.config.timeouts import MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.features.backup.operations import create_restore_point
@@ -39,6 +38,7 @@ from holdfast.features.migrate.statements import (
     read_transactions,
     split_script,
 )
+from holdfast.features.migrate.timeouts import MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.features.migrate.types import (
     FinishedMigration,
     MigrationError,

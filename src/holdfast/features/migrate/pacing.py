@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
-from holdfast.core.config.timeouts import MIGRATION_REPORT_INTERVAL_S, MIGRATION_SAMPLE_INTERVAL_S
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.migrate.pacing_rules import (
     MIN_BATCH_ROWS,
@@ -21,6 +20,10 @@ from holdfast.features.migrate.pacing_rules import (
 from holdfast.features.migrate.session import MigrationSession
 from holdfast.system import schedule
 from holdfast.system.waiting import Wait
+
+MIGRATION_SAMPLE_INTERVAL_S = 0.5
+"""Interval at which batched work reads the replica lag and the clients' latency."""
+MIGRATION_REPORT_INTERVAL_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)

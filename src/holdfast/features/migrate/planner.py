@@ -17,7 +17,6 @@ from typing import Final
 import psycopg
 
 from holdfast.api.client import ClusterClient
-from holdfast.core.config.timeouts import MIGRATION_REHEARSAL_TIMEOUT_MS
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.migrate.backfill import find_batch_key
 from holdfast.features.migrate.effects import find_filled_table, observe, read_foreign_keys, read_locks, read_tables
@@ -49,6 +48,10 @@ from holdfast.features.migrate.types import (
     MigrationRefusedError,
     NoOnlineFormError,
 )
+
+MIGRATION_REHEARSAL_TIMEOUT_MS = 20_000
+"""Time after which a query or a DO block is skipped in the rehearsal on a copy of the schema."""
+
 
 REFUSAL_FACTOR: Final = 8
 """Without an online form, a table of up to this many times ``large_table_bytes`` is changed under its lock."""

@@ -15,10 +15,10 @@ import psycopg
 from holdfast.accounting.operations import find_outcome
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import Procedure
-from holdfast.core.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.json_record import get_adapter
 from holdfast.features.migrate.session import MigrationSession
+from holdfast.features.migrate.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.features.migrate.types import MigrationError, Milestone
 from holdfast.system.waiting import Wait
 

@@ -12,18 +12,21 @@ from typing import Any, Final, NamedTuple, TypeVar
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from holdfast.core.config.timeouts import (
-    MIGRATION_CONNECT_TIMEOUT_S,
-    MIGRATION_IDLE_TIMEOUT_MS,
-    MIGRATION_MAX_COMMIT_S,
-    MIGRATION_MAX_RETRY_DELAY_S,
-)
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.migrate.statements import Statement
+from holdfast.features.migrate.timeouts import MIGRATION_MAX_RETRY_DELAY_S
 from holdfast.features.migrate.types import MigrationError, MigrationLimits, WaitError
 from holdfast.postgres.session import ClosableConnection, format_error
 from holdfast.system import schedule
 from holdfast.system.waiting import Wait
+
+MIGRATION_CONNECT_TIMEOUT_S = 35
+"""Time for one connection attempt of a migration, which a proxy may hold during a failover."""
+MIGRATION_MAX_COMMIT_S = 0.5
+"""Duration of a test commit above which a migration reports that it waits for the standbys."""
+MIGRATION_IDLE_TIMEOUT_MS = 20_000
+"""Time after which the server ends a transaction of a migration that has stopped responding, and releases its locks."""
+
 
 T = TypeVar("T")
 Row = tuple[Any, ...]

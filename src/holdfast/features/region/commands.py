@@ -21,7 +21,7 @@ from holdfast.cli.output import (
     local_option,
     print_json,
 )
-from holdfast.core.config.timeouts import RegionCommandTimeouts
+from holdfast.features.region.timeouts import RegionCommandTimeouts
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient

@@ -19,7 +19,7 @@ from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import build_requester_headers
 from holdfast.cluster.cluster_config import read_config
 from holdfast.cluster.switchover import report_sessions
-from holdfast.core.config.timeouts import RegionCommandTimeouts, Timeouts
+from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS, Timeouts
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
@@ -33,6 +33,7 @@ from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.features.cdc.types import SLOTS_PATH, SlotsReport
 from holdfast.features.region.preflight import find_refusals
 from holdfast.features.region.rules import find_unlisted_clones
+from holdfast.features.region.timeouts import RegionCommandTimeouts
 from holdfast.features.region.types import RegionResult, RegionView
 from holdfast.ha.region_requests import describe_archive_refusal, describe_slot_loss, find_archive_blocker
 from holdfast.system.commands import run_command
@@ -317,7 +318,7 @@ def _build_archive_refusal(name: str, peer: str, reason: str) -> HoldfastError:
 async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, progress: Progress) -> None:
     """Wait until the region has all WAL that is in the archive now. Raise if that stalls."""
     started_s = time.monotonic()
-    wait = Wait(_TIMEOUTS.archive_timeout_ms / 1000, poll_s=_TIMEOUTS.poll_interval_ms / 1000)
+    wait = Wait(REGION_ARCHIVE_TIMEOUT_MS / 1000, poll_s=_TIMEOUTS.poll_interval_ms / 1000)
     seen = set[tuple[str, int | None]]()
     previous = None
     while True:

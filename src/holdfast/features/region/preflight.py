@@ -8,18 +8,16 @@ from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
 from holdfast.api.client import ClusterClient
-from holdfast.api.inventory import (
-    check_new_nodes,
-)
+from holdfast.api.inventory import check_new_nodes
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.api.procedure.types import ProcedureKind
 from holdfast.api.proxy_status import query_proxies
 from holdfast.cluster.proxy_warnings import parse_findings
-from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
 from holdfast.core.model.topology import ProxyRecord
+from holdfast.features.region.timeouts import RegionCommandTimeouts
 from holdfast.features.region.types import CHECK_PATH, NodeCheck
 
 _TIMEOUT_MS = RegionCommandTimeouts.request_timeout_ms

@@ -10,9 +10,9 @@ from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.settings import NodeSettings
-from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.features.region import routes
+from holdfast.features.region.timeouts import RegionCommandTimeouts
 from holdfast.features.region.types import NodeCheck
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.session import format_error

@@ -10,7 +10,7 @@ from holdfast.api.procedure.runner import list_procedures
 from holdfast.cluster.status import ClusterStatus, read_status
 from holdfast.cluster.switchover import dry_run_switchover
 from holdfast.core.config.policy import Durability, Policy
-from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY_SETTLE_MS, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
@@ -22,8 +22,12 @@ from holdfast.features.incident.types import OutageBasis
 from holdfast.features.slo.operations import read_slo_report
 from holdfast.features.slo.rules import evaluate_game_day
 from holdfast.features.slo.settings import GameDayFault
+from holdfast.features.slo.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
 from holdfast.features.slo.types import GameDay
 from holdfast.ha.durability import is_async
+
+GAME_DAY_SETTLE_MS = 3000
+"""Time after a rejoin by which the proxies and the agents have recorded the events of a game day."""
 
 
 async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str]:

@@ -10,11 +10,11 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.monitoring.error_budget import BudgetRecord, SloReport, build_slo_report
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.requests import build_requester_headers
-from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.json_record import get_adapter
 from holdfast.features.slo.settings import GameDayFault
+from holdfast.features.slo.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
 from holdfast.features.slo.types import GAME_DAY_PATH, GameDay, GameDayHistory, GameDayResult
 from holdfast.system.waiting import Wait
 

@@ -8,12 +8,13 @@ from dataclasses import replace
 from holdfast.accounting.loss_proof import compute_loss_window_ms, remove_duplicates
 from holdfast.api.monitoring.error_budget import DAY_MS
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.formatting import format_duration, pluralize
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.types import Incident
 from holdfast.features.slo.settings import GameDayFault, GameDayPolicy, WeeklySchedule
+from holdfast.features.slo.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
 from holdfast.features.slo.types import GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 
 

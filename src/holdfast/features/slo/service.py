@@ -18,7 +18,7 @@ from aiohttp import web
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response, identify_requester
 from holdfast.core.config.settings import build_client_settings
-from holdfast.core.config.timeouts import GAME_DAY_POLL_INTERVAL_S, Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
@@ -39,6 +39,9 @@ from holdfast.features.slo.types import (
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
+
+GAME_DAY_POLL_INTERVAL_S = 2.0
+
 
 T = TypeVar("T")
 

@@ -14,7 +14,6 @@ from holdfast.api.cluster_move import find_unready_proxies, list_pinned_sessions
 from holdfast.api.procedure.drain import Drain, DrainedServer
 from holdfast.api.procedure.hold import HoldError
 from holdfast.api.requests import record_audit_event
-from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
@@ -25,6 +24,7 @@ from holdfast.core.model.json_record import JsonRecord
 from holdfast.features.upgrade import fence, preflight, replication
 from holdfast.features.upgrade.context import Upgrade
 from holdfast.features.upgrade.replication import Link, format_names
+from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.system import schedule
 from holdfast.system.tasks import gather_all
 from holdfast.system.waiting import Wait

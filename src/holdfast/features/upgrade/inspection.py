@@ -10,10 +10,10 @@ from typing import Any, Final
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.config.timeouts import UpgradeCopyTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
+from holdfast.features.upgrade.timeouts import UpgradeCopyTimeouts
 from holdfast.features.upgrade.types import DatabaseFacts, InstallationFacts, Locale, Refusal, ServerFacts
 from holdfast.features.upgrade.untrusted_code import UNTRUSTED_CODE
 from holdfast.postgres.admin import connect_admin

@@ -19,7 +19,7 @@ from holdfast.api.procedure.runner import Procedure, open_procedure
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep, Progress
 from holdfast.api.requests import get_requester, require_operator_right
 from holdfast.cluster.cluster_config import change_config, read_config
-from holdfast.core.config.timeouts import Timeouts, UpgradeCopyTimeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
@@ -33,6 +33,7 @@ from holdfast.features.upgrade import preflight, replication, rules
 from holdfast.features.upgrade.context import Upgrade
 from holdfast.features.upgrade.inspection import COPY_ROLE, CopySource
 from holdfast.features.upgrade.node import FirstNode
+from holdfast.features.upgrade.timeouts import UpgradeCopyTimeouts
 from holdfast.features.upgrade.types import UpgradePlan
 from holdfast.postgres.instance import Instance
 from holdfast.system.tasks import cancel_and_wait

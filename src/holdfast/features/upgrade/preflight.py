@@ -13,11 +13,11 @@ from holdfast.api.cluster_move import find_unready_proxies, prepare_move
 from holdfast.api.procedure.types import Progress
 from holdfast.api.worker import Worker, start_worker
 from holdfast.cluster.cluster_config import fetch_statuses, read_config
-from holdfast.core.config.timeouts import UpgradeCopyTimeouts
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.features.upgrade import replication, rules
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.node import FirstNode
+from holdfast.features.upgrade.timeouts import UpgradeCopyTimeouts
 from holdfast.features.upgrade.types import DatabaseFacts, Refusal, ServerFacts
 from holdfast.postgres.config import DEFAULTS, MANAGED_SETTINGS
 from holdfast.postgres.installation import Installation, ensure_readable, find_default_installation, inspect_bin_dir

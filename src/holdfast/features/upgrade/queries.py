@@ -11,7 +11,6 @@ from typing import Final, TypeVar
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.drain import ClientBackend
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
@@ -34,6 +33,7 @@ from holdfast.features.upgrade.session import (
     set_sequences,
     split_sequences,
 )
+from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.features.upgrade.types import Refusal
 from holdfast.features.upgrade.untrusted_code import UNTRUSTED_CODE
 from holdfast.postgres.client_backends import list_client_backends, terminate_work

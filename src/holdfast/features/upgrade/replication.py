@@ -18,7 +18,6 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.cluster_move import list_own_proxies, prepare_move, read_move
 from holdfast.api.worker import Worker, start_worker
 from holdfast.cluster.cluster_config import change_config, read_config
-from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.lsn import Lsn
@@ -28,6 +27,7 @@ from holdfast.features.upgrade.comparison import compare_tables
 from holdfast.features.upgrade.context import Upgrade
 from holdfast.features.upgrade.objects import NAME, get_slot_name
 from holdfast.features.upgrade.queries import ReplicatedDatabases
+from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.features.upgrade.types import Refusal
 from holdfast.postgres.session import DATABASE
 from holdfast.system.tasks import gather_all

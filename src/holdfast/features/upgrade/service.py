@@ -7,7 +7,6 @@ from typing import Final
 import structlog
 
 from holdfast.api.service import AgentContext
-from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
@@ -15,6 +14,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.features.upgrade import fence
 from holdfast.features.upgrade.objects import NAME
 from holdfast.features.upgrade.queries import ReplicatedDatabases
+from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.logical_slots import is_logical
 from holdfast.system import schedule

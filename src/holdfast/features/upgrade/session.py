@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.upgrade import objects
 from holdfast.features.upgrade.comparison import Scan, TableDigest, scan_table
 from holdfast.features.upgrade.objects import NAME, get_slot_name
+from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.owner_login import create_login
 from holdfast.postgres.session import Connection, NoResponseError, format_error

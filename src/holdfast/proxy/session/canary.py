@@ -9,7 +9,7 @@ from functools import partial
 
 import structlog
 
-from holdfast.core.config.timeouts import CanaryTimeouts
+from holdfast.core.config.timeouts import CANARY_PERIOD_MS
 from holdfast.core.model.canary import CanaryRoute
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
@@ -76,7 +76,7 @@ class CanaryController:
     async def run(self) -> None:
         while True:
             await self._is_running.wait()
-            await schedule.delay(CanaryTimeouts.period_ms / 1000)
+            await schedule.delay(CANARY_PERIOD_MS / 1000)
             if (traffic := self._replicas.canary) is None:
                 self._is_running.clear()
                 self._requests = {}

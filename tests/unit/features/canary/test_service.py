@@ -10,10 +10,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.core.config.timeouts import CanaryTimeouts
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.features.canary import service
 from holdfast.features.canary.service import AgentControls, TrialService
+from holdfast.features.canary.timeouts import CanaryTimeouts
 from holdfast.features.canary.types import TrialRequest, TrialStatus
 from holdfast.postgres.installation import Installation
 from holdfast_lab.memory_dcs import MemoryDcs

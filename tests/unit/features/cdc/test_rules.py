@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import DeposedLeader, EpochPhase
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.cdc import rules
+from holdfast.features.cdc.rules import SLOT_RESTART_INTERVAL_MS
 from holdfast.features.cdc.types import Slot, SlotMarker, SlotRegistry, SyncResponse
 from holdfast_lab.drill.cdc.checks import check_stream
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, streaming
@@ -204,7 +204,7 @@ def test_restart_that_did_not_help_defers_the_next_only_under_the_same_primary()
     last = rules.SlotRestart(epoch=3, at_ms=1000)
     assert rules.may_restart_again(None, 3, 2000)
     assert not rules.may_restart_again(last, 3, 2000)
-    assert rules.may_restart_again(last, 3, 1000 + Timeouts.slot_restart_interval_ms)
+    assert rules.may_restart_again(last, 3, 1000 + SLOT_RESTART_INTERVAL_MS)
     assert rules.may_restart_again(last, 4, 2000)
 
 

@@ -14,11 +14,11 @@ import pytest
 
 from holdfast.api.collector import Collector, Result
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.timeouts import CONSOLE_RETENTION_S
 from holdfast.core.model.cluster_config import ClusterConfig, ConfigChange
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.features.console import etcd_members, service
 from holdfast.features.console.collector import SECTIONS
+from holdfast.features.console.timeouts import CONSOLE_RETENTION_S
 from holdfast.features.incident import operations
 from holdfast.features.incident.report import render_incident_html
 from holdfast.features.monitoring.activity import operations as activity

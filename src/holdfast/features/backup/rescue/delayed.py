@@ -14,12 +14,6 @@ from typing import Protocol
 
 import structlog
 
-from holdfast.core.config.timeouts import (
-    DELAYED_STANDBY_INTERVAL_S,
-    DELAYED_STANDBY_MAX_RETRY_DELAY_S,
-    ISOLATED_QUERY_TIMEOUT_S,
-    REPLAY_STALL_TIMEOUT_S,
-)
 from holdfast.core.model.archive import ArchiveState, DelayedStandbyReport
 from holdfast.core.model.errors import BackupError, HoldfastError, PostgresError
 from holdfast.core.model.findings import Finding, Severity
@@ -36,6 +30,7 @@ from holdfast.features.backup.rescue.standby import (
     remove_standby,
     require_space,
 )
+from holdfast.features.backup.timeouts import ISOLATED_QUERY_TIMEOUT_S, REPLAY_STALL_TIMEOUT_S
 from holdfast.features.backup.types import BackupRecord
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.wal.control_file import ControlFile, read_control
@@ -46,6 +41,10 @@ from holdfast.system.threads import run_in_thread
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
+
+DELAYED_STANDBY_INTERVAL_S = 1.0
+DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
+
 
 _STARTING = "starting"
 _HELD = "stopped for a rescue"

@@ -18,7 +18,6 @@ from aiohttp import web
 
 from holdfast.api.agent_client import CHUNK_BYTES, AgentClient, AgentUnavailableError
 from holdfast.api.service import AgentContext, NotPrimaryError, Route, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import REPLAY_STALL_TIMEOUT_S
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.core.model.findings import Finding
@@ -46,6 +45,7 @@ from holdfast.features.backup.rescue.types import (
     RescueSubject,
 )
 from holdfast.features.backup.settings import BackupSettings
+from holdfast.features.backup.timeouts import REPLAY_STALL_TIMEOUT_S
 from holdfast.features.backup.types import JobAccess, JobProgress
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.instance import Instance

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import psycopg
 
-from holdfast.core.config.timeouts import ISOLATED_QUERY_TIMEOUT_S, REPLAY_STALL_TIMEOUT_S
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.archived_wal import ArchivedWal
 from holdfast.features.backup.rescue import source
 from holdfast.features.backup.rescue.commits import CACHED_BYTES
+from holdfast.features.backup.timeouts import ISOLATED_QUERY_TIMEOUT_S, REPLAY_STALL_TIMEOUT_S
 from holdfast.features.backup.types import StageCallback
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer, remove_leftovers

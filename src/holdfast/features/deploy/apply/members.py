@@ -12,12 +12,14 @@ from holdfast.api.procedure.runner import Procedure
 from holdfast.api.procedure.types import Progress
 from holdfast.cluster.membership import NotAMemberError, change_node, plan_node_change
 from holdfast.cluster.switchover import dry_run_switchover, switch_over
-from holdfast.core.config.timeouts import APPLY_READY_TIMEOUT_S
 from holdfast.core.model.cluster_state import ClusterState, NodeOperation
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.inventory import format_names
 from holdfast.features.deploy.apply.types import MemberChange
 from holdfast.system.waiting import Wait
+
+APPLY_READY_TIMEOUT_S = 120
+"""Time for which `holdfast apply` waits for a primary, a new agent, or a standby that its next step needs."""
 
 
 async def wait_until_accepted(check: Callable[[], Awaitable[object]], progress: Progress) -> None:

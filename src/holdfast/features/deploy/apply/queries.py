@@ -10,7 +10,6 @@ from typing import Any, Final
 import psycopg
 from psycopg.sql import SQL, Composable, Composed, Identifier
 
-from holdfast.core.config.timeouts import APPLY_LOCK_TIMEOUT_S
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.session_options import ALLOW_DDL, LOGIN_PATTERN
 from holdfast.features.deploy.apply.object_rules import place_extension
@@ -30,6 +29,10 @@ from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.inventory import bind_fetch
 from holdfast.postgres.session import DATABASE, format_error
 from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, install_trigger
+
+APPLY_LOCK_TIMEOUT_S = 30
+"""Limit on its waits for a lock, which any role can hold on its own catalog row."""
+
 
 _Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 

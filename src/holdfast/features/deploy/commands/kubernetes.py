@@ -13,8 +13,8 @@ import click
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import StepPrinter, echo
-from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.features.deploy.timeouts import KubernetesTimeouts
 from holdfast.system.file_status import path_exists
 
 _DEFAULT_HBA = ["hostssl all all all scram-sha-256"]

@@ -11,9 +11,9 @@ from typing import Any
 
 import aiohttp
 
-from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.features.deploy.kubernetes.types import Pod
+from holdfast.features.deploy.timeouts import KubernetesTimeouts
 from holdfast.system.security.tls import create_verifying_context
 from holdfast.system.waiting import Wait
 

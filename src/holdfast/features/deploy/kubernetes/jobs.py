@@ -22,7 +22,6 @@ from holdfast.cluster.membership import change_node
 from holdfast.cluster.restart import wait_for_switchover_target
 from holdfast.cluster.switchover import switch_over
 from holdfast.core.config.settings import NodeSettings, ProxySettings, parse_settings
-from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
@@ -38,6 +37,7 @@ from holdfast.features.deploy.kubernetes.rules import (
     plan_state,
 )
 from holdfast.features.deploy.kubernetes.types import MAX_NODES, Pod, Release, ReleaseState
+from holdfast.features.deploy.timeouts import KubernetesTimeouts
 from holdfast.postgres.installation import list_installations
 from holdfast.system.waiting import Wait
 

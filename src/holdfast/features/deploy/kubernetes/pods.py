@@ -13,13 +13,13 @@ from holdfast.agent.persistent_state import STATE_FILE
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.types import Progress
 from holdfast.core.config.settings import DcsSettings, NodeSettings
-from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.local_member import LocalMember, prepare_to_join
 from holdfast.features.deploy.kubernetes.types import Release
 from holdfast.features.deploy.provision.rendering import render_etcd_environment
 from holdfast.features.deploy.provision.types import Host, Inventory
+from holdfast.features.deploy.timeouts import KubernetesTimeouts
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.system import schedule
 from holdfast.system.file_status import find_paths, path_exists

@@ -22,8 +22,8 @@ from typing import Final
 
 import structlog
 
-from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.features.deploy.timeouts import VipTimeouts
 from holdfast.system import schedule
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.tasks import cancel_and_wait

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterable
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from holdfast.core.config.timeouts import VipTimeouts
+from holdfast.features.deploy.timeouts import VipTimeouts
 from holdfast.features.deploy.vip import rules
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.procfs import read_counters

@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Interface
 
-from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.features.deploy.timeouts import VipTimeouts
 
 TABLE = "holdfast_vip"
 INELIGIBLE = -254

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.deploy.settings import VipSettings
+from holdfast.features.deploy.timeouts import VipTimeouts
 from holdfast.features.deploy.vip import network, rules
 from holdfast.features.deploy.vip.health_request import is_serving_holder, request_page
 from holdfast.features.deploy.vip.hook import ProviderRoute

@@ -19,6 +19,7 @@ import psutil
 from pydantic import JsonValue
 
 from holdfast.core.model.errors import PostgresError
+from holdfast.features.incident.timeouts import DIAGNOSTICS_TIMEOUT_MS
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.redaction import redact_text
@@ -70,9 +71,9 @@ _AS_JSON = "SELECT coalesce(json_agg(t), '[]')::text FROM (SELECT * FROM ({query
 async def take_diagnostic_snapshot(
     instance: Instance, reason: str, *, kernel_log: bool, secrets: bool
 ) -> Mapping[str, JsonValue]:
-    """Take a snapshot within ``diagnostics_timeout_ms``. Never raises. ``secrets`` disables redaction."""
+    """Take a snapshot within `DIAGNOSTICS_TIMEOUT_MS`. Never raises. ``secrets`` disables redaction."""
     started_s = time.monotonic()
-    deadline_s = instance.timeouts.diagnostics_timeout_ms / 1000
+    deadline_s = DIAGNOSTICS_TIMEOUT_MS / 1000
     at_ms = round(time.time() * 1000)
     result: dict[str, JsonValue] = {"format": 1, "node": instance.node, "reason": reason, "at_ms": at_ms}
     host_task = asyncio.create_task(_collect_host_state(instance, deadline_s, kernel_log=kernel_log))

@@ -19,6 +19,7 @@ from holdfast.features.incident.capture.rules import detect_primary_failure, is_
 from holdfast.features.incident.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
 from holdfast.features.incident.settings import CaptureSettings, IncidentPolicy, IncidentTimeoutSettings
+from holdfast.features.incident.timeouts import DIAGNOSTICS_TIMEOUT_MS
 from holdfast.ha.observation import Observation
 from holdfast.postgres.volumes import is_empty
 from holdfast.system import schedule
@@ -28,6 +29,14 @@ from holdfast.system.tasks import cancel_and_wait
 
 ProgressCallback = Callable[[str, float | None], None]
 log = structlog.get_logger(__name__)
+
+URGENT_CAPTURE_TIMEOUT_MS = 500
+"""Time for the capture of a node that a promotion or the quorum is waiting for; enough for the small files."""
+URGENT_SNAPSHOT_TIMEOUT_MS = 2000
+"""Time for the volume snapshot of such a node."""
+CAPTURE_RETRY_INTERVAL_MS = 1000
+"""Interval between attempts at a capture whose directory is not writable."""
+
 MIN_DIAGNOSTICS_INTERVAL_MS = 10_000
 """Minimum interval between diagnostic snapshots for the same kind of failure."""
 
@@ -94,7 +103,7 @@ class CaptureManager(CaptureHooks):
         if task is None or task.done() or self._volume_snapshot is not None:
             return False
         # Waiting for a CPU does not extend this, because the voters would abandon the promotion.
-        limit_ms = min(self._timeouts.urgent_snapshot_timeout_ms, self._timeouts.promotion_timeout_ms // 2)
+        limit_ms = min(URGENT_SNAPSHOT_TIMEOUT_MS, self._timeouts.promotion_timeout_ms // 2)
         is_needed = o.leader_or_candidate == o.member or is_needed_by_cluster(o)
         if not is_needed or monotonic_ms() - self._snapshot_started_ms < limit_ms:
             return True
@@ -123,7 +132,7 @@ class CaptureManager(CaptureHooks):
         self._essentials_only = is_needed_by_cluster(o)
         try:
             if self._diagnostics_tasks and not self._essentials_only:  # include snapshots in progress
-                await asyncio.wait(set(self._diagnostics_tasks), timeout=self._timeouts.diagnostics_timeout_ms / 1000)
+                await asyncio.wait(set(self._diagnostics_tasks), timeout=DIAGNOSTICS_TIMEOUT_MS / 1000)
             if not await self._services.run_once(
                 partial(self._capture_with_retries, trigger, o, rule, report_progress), "capture"
             ):
@@ -139,7 +148,7 @@ class CaptureManager(CaptureHooks):
     ) -> None:
         epoch = _get_epoch(o)
         essentials_only = self._essentials_only
-        wait_ms = self._timeouts.urgent_capture_timeout_ms if essentials_only else _get_timeout_s(o) * 1000
+        wait_ms = URGENT_CAPTURE_TIMEOUT_MS if essentials_only else _get_timeout_s(o) * 1000
         started_ms = monotonic_ms()
         if self._due_since_ms is None:
             self._due_since_ms = started_ms
@@ -158,12 +167,12 @@ class CaptureManager(CaptureHooks):
             try:
                 captured = await self._collector.take_capture(request, progress)
             except (HostEnvironmentError, ConfigurationError, PostgresError, OSError) as error:
-                if monotonic_ms() + self._timeouts.capture_retry_interval_ms >= deadline_ms:
+                if monotonic_ms() + CAPTURE_RETRY_INTERVAL_MS >= deadline_ms:
                     self._event_log.record("capture.failed", epoch, rule, reason=str(error))
                     break
                 log.warning("capture.retrying", node=self._node, error=str(error))
                 progress("waiting for the capture directory", None)
-                await schedule.back_off(self._timeouts.capture_retry_interval_ms / 1000)
+                await schedule.back_off(CAPTURE_RETRY_INTERVAL_MS / 1000)
                 continue
             if captured is not None:
                 self._record_capture(captured, epoch, rule, monotonic_ms() - started_ms)
@@ -193,13 +202,13 @@ class CaptureManager(CaptureHooks):
                 return
             except (HostEnvironmentError, TimeoutError) as error:
                 reason = str(error) or "timeout (policy capture_timeout_s)"
-                if monotonic_ms() + self._timeouts.capture_retry_interval_ms >= deadline_ms:
+                if monotonic_ms() + CAPTURE_RETRY_INTERVAL_MS >= deadline_ms:
                     self._event_log.record("capture.upload_failed", epoch, rule, target=uploader.url, reason=reason)
                     self._next_upload_ms = monotonic_ms() + self._upload_interval_ms
                     return
             log.warning("capture.upload_failed", node=self._node, target=uploader.url, error=reason)
             report_progress("waiting for the upload destination", None)
-            await schedule.back_off(self._timeouts.capture_retry_interval_ms / 1000)
+            await schedule.back_off(CAPTURE_RETRY_INTERVAL_MS / 1000)
 
     async def _upload(
         self,

@@ -14,7 +14,7 @@ from typing import Final
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.hold import HoldError, hold_clients
-from holdfast.core.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_SWAP_IDLE_TIMEOUT_MS, DrainTimeouts
+from holdfast.core.config.timeouts import DrainTimeouts
 from holdfast.core.model.drain import SESSIONS_PATH, AffectedSessions
 from holdfast.core.model.quoting import quote_identifier
 from holdfast.core.model.server_view import ServerStatus
@@ -25,9 +25,14 @@ from holdfast.features.migrate.rewrite.rules import find_differences, join_state
 from holdfast.features.migrate.rewrite.steps import Rewrite, is_preparation
 from holdfast.features.migrate.rewrite.types import Definition, Stage, select_stages
 from holdfast.features.migrate.session import CATALOG_PATH, ConflictError, MigrationSession
+from holdfast.features.migrate.timeouts import MIGRATION_MAX_RETRY_DELAY_S
 from holdfast.features.migrate.types import NoOnlineFormError
 from holdfast.system.tasks import gather_all
 from holdfast.system.waiting import Wait
+
+MIGRATION_SWAP_IDLE_TIMEOUT_MS = 5000
+"""Time after which the server ends a swap whose command has stopped responding, and releases its locks."""
+
 
 _CHANGES_BEFORE_SWAP: Final = 100
 """Number of log entries that may be expected while the clients wait."""

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import build_requester_headers
-from holdfast.core.config.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.features.monitoring.activity.history import REPORT_ROWS_MAX, build_report, choose_steps
 from holdfast.features.monitoring.activity.store import decode_slots
@@ -24,6 +23,7 @@ from holdfast.features.monitoring.activity.types import (
     CurrentSessions,
     StopRequest,
 )
+from holdfast.features.monitoring.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS
 
 if TYPE_CHECKING:
     from holdfast.cluster.failover_history import FailoverHistory

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast.core.config.timeouts import ACTIVITY_QUERY_TIMEOUT_MS
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.monitoring.activity.rules import PREPARED, BackendRow, LockWait, modes_conflict
 from holdfast.features.monitoring.activity.types import StopAction
@@ -16,6 +15,10 @@ from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.priority import prioritize_sampler
+
+ACTIVITY_QUERY_TIMEOUT_MS = 10_000
+"""Time for a sample, which can wait for a starved backend's lightweight lock. A timeout would cost a new login."""
+
 
 EXAMINED_WAITERS_MAX: Final = 50
 """Calls of pg_blocking_pids in one sample. Each one locks the whole lock table."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
-from holdfast.core.config.timeouts import ACTIVITY_LOCK_INTERVAL_S, ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring.activity import queries, rules
@@ -27,12 +26,17 @@ from holdfast.features.monitoring.activity.types import (
 from holdfast.features.monitoring.advisor.types import SlowExecution
 from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
 from holdfast.features.monitoring.statements.rules import is_own_statement
+from holdfast.features.monitoring.timeouts import ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.relation_names import RelationNames
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.system.clock import monotonic_ms
+
+ACTIVITY_LOCK_INTERVAL_S = 5
+"""Shortest interval between two blocking trees in the activity history, because reading one locks the lock table."""
+
 
 NEW_TEXT_LENGTH_MAX: Final = 2000
 """Characters of unknown statements that one sample tokenizes. Further sessions count only for their wait event."""

@@ -19,12 +19,6 @@ from aiohttp import ClientTimeout, web
 
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response, identify_requester
-from holdfast.core.config.timeouts import (
-    ACTIVITY_DISK_TIMEOUT_MS,
-    ACTIVITY_REQUEST_TIMEOUT_MS,
-    ACTIVITY_SAMPLE_INTERVAL_MS,
-    ACTIVITY_SAVE_INTERVAL_MS,
-)
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.core.model.formatting import fold_statement
 from holdfast.core.model.topology import ClusterTopology
@@ -36,6 +30,7 @@ from holdfast.features.monitoring.activity.sampler import ActivitySampler, Sampl
 from holdfast.features.monitoring.activity.store import ActivityStore
 from holdfast.features.monitoring.activity.text import describe_session
 from holdfast.features.monitoring.activity.types import FINE_STEP_S, ActivityInterval, IntervalList, StopRequest
+from holdfast.features.monitoring.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS, ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.postgres.instance import Instance
 from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
@@ -44,6 +39,11 @@ from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
+
+ACTIVITY_SAVE_INTERVAL_MS = 5000
+"""Interval at which the activity history is stored, and copied from the primary."""
+ACTIVITY_DISK_TIMEOUT_MS = 2000
+
 
 DIRECTORY: Final = "activity"
 UNSAVED_MAX: Final = 60

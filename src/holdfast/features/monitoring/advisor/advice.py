@@ -10,7 +10,6 @@ from typing import Final
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.worker import Worker, start_worker
-from holdfast.core.config.timeouts import ADVICE_UNPACED_S
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.model.findings import Finding, sort_findings
 from holdfast.core.model.quoting import format_name
@@ -25,6 +24,10 @@ from holdfast.features.monitoring.advisor.operations import (
 )
 from holdfast.postgres.session import DATABASE
 from holdfast.system import schedule
+
+ADVICE_UNPACED_S = 10.0
+"""Time for which the scheduled tuning checks examine databases without a pause."""
+
 
 _RULES: Final[tuple[Callable[[ClusterFacts], Iterable[Finding]], ...]] = (
     vacuum_rules.check_wraparound,

@@ -9,12 +9,6 @@ from typing import Any, Final
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.config.timeouts import (
-    ADVICE_LOCK_TIMEOUT_MS,
-    ADVICE_QUERY_TIMEOUT_MS,
-    ADVICE_SAMPLE_INTERVAL_S,
-    ADVICE_YIELD_INTERVAL_S,
-)
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.monitoring.advisor.facts import (
     DatabaseAge,
@@ -37,6 +31,15 @@ from holdfast.postgres.session import DATABASE, SuperuserSession
 from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget
 from holdfast.system.tasks import cancel_and_wait
+
+ADVICE_QUERY_TIMEOUT_MS = 20_000
+ADVICE_LOCK_TIMEOUT_MS = 100
+"""Well below deadlock_timeout: the tuning checks lock many sequences, and must give way to a migration."""
+ADVICE_YIELD_INTERVAL_S = 0.5
+"""Interval at which the tuning checks look for a statement that needs their database to be unused."""
+ADVICE_SAMPLE_INTERVAL_S = 0.1
+"""Interval at which `holdfast check tuning` samples the writing sessions."""
+
 
 SAMPLES: Final = 10
 STATEMENTS_MAX: Final = 10

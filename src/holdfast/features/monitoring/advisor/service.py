@@ -25,6 +25,10 @@ from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
 
+INDEX_ADVICE_TIMEOUT_MS = 60_000
+"""Time for planning a statement to suggest an index, which takes several logins on a saturated server."""
+
+
 MAX_PENDING_PLANS: Final = 20
 """Queue length. The oldest request is dropped on overflow."""
 
@@ -50,7 +54,6 @@ class IndexAdvisor:
     def __init__(self, agent: AgentContext, instance: Instance) -> None:
         self._agent = agent
         self._instance = instance
-        self._timeouts = agent.settings.timeouts
         self._offenders = StoppedStatementTracker()
         self._load = SustainedLoadTracker()
         self._pending: deque[_PlanRequest] = deque(maxlen=MAX_PENDING_PLANS)
@@ -88,7 +91,7 @@ class IndexAdvisor:
 
     async def _analyze(self, request: _PlanRequest) -> None:
         try:
-            async with asyncio.timeout(self._timeouts.index_advice_timeout_ms / 1000):
+            async with asyncio.timeout(INDEX_ADVICE_TIMEOUT_MS / 1000):
                 proposal = await suggest_index(self._instance, request.database, request.user, request.text, _SETTINGS)
         except (PostgresError, TimeoutError) as error:
             log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "timeout")

@@ -8,8 +8,8 @@ from typing import Final
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.collector import Section, serve_sections
-from holdfast.core.config.timeouts import SCHEDULED_CHECKS_TIMEOUT_S
 from holdfast.features.monitoring.checks.operations import collect_findings, run_scheduled_checks
+from holdfast.features.monitoring.timeouts import SCHEDULED_CHECKS_TIMEOUT_S
 
 
 async def _read_findings(cluster: ClusterClient) -> object:

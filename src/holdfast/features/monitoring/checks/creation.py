@@ -6,11 +6,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from holdfast.cluster.status import ClusterStatus, NodeStatus
-from holdfast.core.config.timeouts import CREATION_STEP_TIMEOUT_S
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.features.monitoring.checks.types import CLUSTER_CREATING
+
+CREATION_STEP_TIMEOUT_S = 120.0
+"""Time without progress after which the missing parts of a new cluster are reported as alarms."""
+
 
 EVENTS_MAX: Final = 200
 """Length of the event log from which a cluster is not new."""

@@ -10,7 +10,6 @@ from dataclasses import replace
 from holdfast.api.agent_client import AgentTimeoutError
 from holdfast.api.client import ClusterClient
 from holdfast.cluster.status import ClusterStatus
-from holdfast.core.config.timeouts import FIRST_CHECKS_WAIT_S, SCHEDULED_CHECKS_WAIT_S, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.features.monitoring.checks.creation import EVENTS_MAX, explain_creation, may_be_new
@@ -28,7 +27,12 @@ from holdfast.features.monitoring.checks.types import (
 )
 from holdfast.features.monitoring.response.error_rules import escalate_overflows
 from holdfast.features.monitoring.response.operations import diagnose
+from holdfast.features.monitoring.timeouts import EVIDENCE_TIMEOUT_MS, SCHEDULED_CHECKS_WAIT_S
 from holdfast.system.waiting import Wait
+
+FIRST_CHECKS_WAIT_S = 180.0
+"""Wait after `SCHEDULED_CHECKS_WAIT_S` if there are no earlier results, and nothing serious to report."""
+
 
 _POLL_S = 2.0
 
@@ -90,7 +94,7 @@ async def _fetch_scheduled_results(cluster: ClusterClient, status: ClusterStatus
         return ScheduledResults((describe_missing_results("they need a primary whose agent responds"),))
     if any((f.code, f.subject) == ("background_unresponsive", name) for f in status.list_findings()):
         return ScheduledResults((describe_missing_results(f"the background process of {name} does not respond"),))
-    timeout_ms = Timeouts.evidence_timeout_ms + round(1000 * SCHEDULED_CHECKS_WAIT_S * refresh)
+    timeout_ms = EVIDENCE_TIMEOUT_MS + round(1000 * SCHEDULED_CHECKS_WAIT_S * refresh)
     query = {"refresh": "true"} if refresh else None
     try:
         return await cluster.agent_client(name).call(

@@ -18,13 +18,6 @@ from aiohttp import web
 from holdfast.api.collector import Collector, SectionSource
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, ServiceRoute
-from holdfast.core.config.timeouts import (
-    FINDINGS_INTERVAL_S,
-    SCHEDULED_CHECKS_DELAY_S,
-    SCHEDULED_CHECKS_INTERVAL_S,
-    SCHEDULED_CHECKS_TIMEOUT_S,
-    SCHEDULED_CHECKS_WAIT_S,
-)
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
@@ -38,8 +31,16 @@ from holdfast.features.monitoring.checks.types import (
     HealthReport,
     ScheduledResults,
 )
+from holdfast.features.monitoring.timeouts import SCHEDULED_CHECKS_TIMEOUT_S, SCHEDULED_CHECKS_WAIT_S
 from holdfast.system import schedule
 from holdfast.system.priority import low_priority
+
+FINDINGS_INTERVAL_S = 60.0
+"""Interval at which the primary's agent collects the findings for the metrics and the event log."""
+SCHEDULED_CHECKS_DELAY_S = 300.0
+"""Time before a new primary's first setup and tuning checks."""
+SCHEDULED_CHECKS_INTERVAL_S = 3600.0
+
 
 _EVENT_INTERVAL_S: Final = 600
 """Interval at which a lasting finding is recorded again, so that the period of an incident report includes it."""

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from holdfast.core.config.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.features.monitoring.doctor.types import ListenerFacts, TlsState
+from holdfast.features.monitoring.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.system.security.tls import create_verifying_context
 from holdfast.system.waiting import Wait
 

@@ -14,7 +14,7 @@ from holdfast import __version__
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxy
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
-from holdfast.core.config.timeouts import DOCTOR_TIMEOUT_S, Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
@@ -25,6 +25,7 @@ from holdfast.dcs.etcd_members import find_endpoints
 from holdfast.features.monitoring.doctor.host import collect_host_facts, inspect_certificate
 from holdfast.features.monitoring.doctor.listeners import TlsFiles, probe_listener
 from holdfast.features.monitoring.doctor.types import AgentFacts, ClusterFacts, ListenerFacts, ProxyFacts
+from holdfast.features.monitoring.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.system.security.tls import get_proxy_api_name
 
 VoterSettings = NodeSettings | WitnessSettings

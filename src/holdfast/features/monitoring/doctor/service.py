@@ -9,10 +9,10 @@ from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
-from holdfast.core.config.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.doctor.host import collect_host_facts
+from holdfast.features.monitoring.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.system.disk import DiskExecutor
 
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from holdfast.api.client import ClusterClient
 from holdfast.cluster.status import ClusterStatus, read_status
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import fold_statement
@@ -18,6 +17,7 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.monitoring.response.rules import ClusterFacts, NodeFacts, find_problems
 from holdfast.features.monitoring.response.types import EVIDENCE_PATH, NodeEvidence
 from holdfast.features.monitoring.response.work_rules import diagnose_procedures
+from holdfast.features.monitoring.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS, EVIDENCE_TIMEOUT_MS
 from holdfast.ha.failure_detection import UPGRADE_GOAL
 from holdfast.system.tasks import cancel_and_wait
 
@@ -103,7 +103,7 @@ async def _read_recorded_load(cluster: ClusterClient, name: str) -> tuple[str, s
 async def _read_node(cluster: ClusterClient, name: str) -> NodeFacts | str:
     try:
         agent = cluster.agent_client(name)
-        evidence = await agent.get(EVIDENCE_PATH, NodeEvidence.from_json, Timeouts.evidence_timeout_ms)
+        evidence = await agent.get(EVIDENCE_PATH, NodeEvidence.from_json, EVIDENCE_TIMEOUT_MS)
         report = await agent.fetch_report()
     except HoldfastError as error:
         return str(error)

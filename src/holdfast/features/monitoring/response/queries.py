@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Final
 
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.server_rules import MemoryState, SessionSample
 from holdfast.features.monitoring.response.types import (
     PreparedTransaction,
@@ -30,6 +29,10 @@ from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
 from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget
 from holdfast.system.priority import prioritize_sampler
+
+EVIDENCE_SAMPLE_INTERVAL_MS = 200
+"""Interval between the samples of the sessions for `holdfast check now`."""
+
 
 _SAMPLES: Final = 5
 _SPACE_QUERY: Final = """
@@ -139,7 +142,7 @@ async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory
             table = tables.get((database, oid), "")
             sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms, table))
             waits[wait][label] += 1 / _SAMPLES
-        await schedule.delay(Timeouts.evidence_sample_interval_ms / 1000 if remaining else 0)
+        await schedule.delay(EVIDENCE_SAMPLE_INTERVAL_MS / 1000 if remaining else 0)
     connections = await session.fetch(_CONNECTIONS_QUERY)
     with suppress(OSError):
         cpus = count_cpus(instance.require_postmaster().pid)

@@ -17,7 +17,6 @@ from aiohttp import web
 
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, ServiceRoute
-from holdfast.core.config.timeouts import EVIDENCE_SHARING_S, Timeouts
 from holdfast.core.model.client_sessions import ActiveSession
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
@@ -34,6 +33,7 @@ from holdfast.features.monitoring.response.metrics import RESPONSE_METRICS
 from holdfast.features.monitoring.response.types import NodeEvidence, SpaceUsage
 from holdfast.features.monitoring.response.usage import UsageHistory
 from holdfast.features.monitoring.response.volumes import VolumeMaintenance
+from holdfast.features.monitoring.timeouts import RESPONSE_INTERVAL_MS
 from holdfast.features.monitoring.workload.resource_usage import measure_temp_files
 from holdfast.features.monitoring.workload.session_labels import describe_session
 from holdfast.ha.health_checks import find_finding
@@ -44,6 +44,12 @@ from holdfast.system import schedule
 from holdfast.system.disk import DiskTimeoutError
 
 log = structlog.get_logger(__name__)
+
+EVIDENCE_SHARING_S = 2.0
+"""Age up to which a running sample of a server also answers later requests."""
+MIN_RESPONSE_INTERVAL_MS = 250
+"""Replaces `RESPONSE_INTERVAL_MS` when a volume has little free space."""
+
 
 _FASTEST_BYTES_PER_S: Final = 1024**3
 """Rate of writes for which the interval between checks is short enough."""
@@ -108,7 +114,7 @@ class FirstResponder:
     def _choose_interval_s(self) -> float:
         free_bytes = min((v.state.free_bytes for v in self._volumes.values() if v.state), default=math.inf)
         interval_ms = 1000 * free_bytes / (2 * _FASTEST_BYTES_PER_S)
-        return max(Timeouts.min_response_interval_ms, min(Timeouts.response_interval_ms, interval_ms)) / 1000
+        return max(MIN_RESPONSE_INTERVAL_MS, min(RESPONSE_INTERVAL_MS, interval_ms)) / 1000
 
     async def _check(self) -> None:
         instance = self._instance
@@ -204,7 +210,7 @@ class FirstResponder:
         """During a shortage, keep its cause up to date, and stop the statements that would make the server fail."""
         while True:
             is_filling = "disk.free-wal" in self._actions or any(v.full_in_s for v in self._summarize().volumes)
-            await schedule.delay(self._choose_interval_s() if is_filling else Timeouts.response_interval_ms / 1000)
+            await schedule.delay(self._choose_interval_s() if is_filling else RESPONSE_INTERVAL_MS / 1000)
             is_short = any(volume.needs_attention for volume in self._volumes.values())
             if not is_short:
                 self._space = None
@@ -255,7 +261,7 @@ class FirstResponder:
         """While space is low, return unneeded WAL to the file system. PostgreSQL decides which WAL that is."""
         instance = self._instance
         configuration = self._instance.configuration
-        async for _ in schedule.every(Timeouts.response_interval_ms / 1000):
+        async for _ in schedule.every(RESPONSE_INTERVAL_MS / 1000):
             is_low = "disk.free-wal" in self._actions
             # A full volume could take neither the configuration file nor the checkpoint.
             is_full = any(volume.reserves == 0 for volume in self._volumes.values())

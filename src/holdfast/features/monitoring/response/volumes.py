@@ -19,6 +19,7 @@ from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.volume_growth import needs_growth
 from holdfast.features.incident.settings import CaptureSettings
+from holdfast.features.monitoring.timeouts import RESPONSE_INTERVAL_MS
 from holdfast.postgres import snapshots
 from holdfast.system import helper_client, schedule
 from holdfast.system.clock import monotonic_ms
@@ -27,6 +28,9 @@ from holdfast.system.file_status import path_exists
 from holdfast.system.helper_client import CeilingError, ask_helper
 
 log = structlog.get_logger(__name__)
+
+VOLUME_RETRY_INTERVAL_MS = 60_000
+"""Interval between attempts to grow a volume, or to remove a snapshot."""
 
 
 def check_hooks(settings: NodeSettings) -> list[Finding]:
@@ -75,7 +79,7 @@ class VolumeMaintenance:
             settings.hooks.grow_volumes or settings.isolation.nftables or settings.get(CaptureSettings).snapshot_command
         ):
             return
-        async for _ in schedule.every(Timeouts.volume_retry_interval_ms / 1000):
+        async for _ in schedule.every(VOLUME_RETRY_INTERVAL_MS / 1000):
             try:
                 self.hook_findings = await self._disk.call("hooks", partial(check_hooks, settings), None)
             except OSError as error:  # a clone may be replacing the directory
@@ -86,10 +90,10 @@ class VolumeMaintenance:
 
     def _record_failure(self, path: Path, finding: Finding) -> None:
         self.findings[path] = finding
-        self._retry_at_ms[path] = monotonic_ms() + Timeouts.volume_retry_interval_ms
+        self._retry_at_ms[path] = monotonic_ms() + VOLUME_RETRY_INTERVAL_MS
 
     async def _watch_volume(self, mount_point: Path) -> None:
-        async for _ in schedule.every(Timeouts.response_interval_ms / 1000):
+        async for _ in schedule.every(RESPONSE_INTERVAL_MS / 1000):
             try:
                 await self._grow(mount_point)
             except CeilingError as error:
@@ -118,7 +122,7 @@ class VolumeMaintenance:
     async def _watch_snapshots(self) -> None:
         settings = self._agent.settings
         list_snapshots = partial(snapshots.list_snapshots, settings.postgres.data_dir)
-        async for _ in schedule.every(Timeouts.response_interval_ms / 1000):
+        async for _ in schedule.every(RESPONSE_INTERVAL_MS / 1000):
             try:
                 found = await self._disk.call("snapshots", list_snapshots, None)
                 for removed in self.findings.keys() - {*found, *settings.hooks.grow_volumes}:

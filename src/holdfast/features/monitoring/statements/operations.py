@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from holdfast.api.client import ClusterClient
-from holdfast.core.config.timeouts import STATEMENTS_REQUEST_TIMEOUT_MS
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.features.monitoring.statements.rules import merge_nodes, rank
 from holdfast.features.monitoring.statements.types import STATEMENTS_PATH, ClusterStatements, StatementOrder
+
+STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 
 
 async def read_statements(

@@ -12,7 +12,6 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import STATEMENT_CACHE_S, STATEMENT_SNAPSHOT_INTERVAL_S
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring import routes
@@ -31,6 +30,11 @@ from holdfast.postgres.session import UNLOGGED, SuperuserSession
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
+
+STATEMENT_SNAPSHOT_INTERVAL_S = 300
+STATEMENT_CACHE_S = 5
+"""Time for which an agent answers requests from the same reading of pg_stat_statements."""
+
 
 TEXTS_MAX: Final = 2000
 NO_TEXT: Final = "<text not available>"

@@ -8,7 +8,6 @@ import psutil
 import structlog
 
 from holdfast.api.monitoring.exposition import render_metrics
-from holdfast.core.config.timeouts import STATISTICS_INTERVAL_S
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.monitoring.activity.sampler import ActivitySampler
 from holdfast.features.monitoring.statistics.metrics import STATISTICS_METRICS, CounterTotals, Reading
@@ -17,6 +16,9 @@ from holdfast.postgres.instance import Instance
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
+
+STATISTICS_INTERVAL_S = 5
+"""Interval at which an agent samples the server's statistics and the host for its metrics."""
 
 
 class StatisticsService:

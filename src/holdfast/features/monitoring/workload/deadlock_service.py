@@ -14,18 +14,20 @@ from holdfast.system import pacing
 
 log = structlog.get_logger(__name__)
 
+DEADLOCK_CHECK_INTERVAL_MS = 2000
+"""Interval at which the primary's agent checks for new deadlocks."""
+
 
 class DeadlockMonitor:
     """Polling loop over the primary's server log."""
 
     def __init__(self, agent: AgentContext, instance: Instance) -> None:
         self._agent = agent
-        self._timeouts = agent.settings.timeouts
         self._reader = DeadlockLogReader(instance)
 
     async def run(self) -> None:
         while True:
-            await pacing.pause(self._timeouts.deadlock_check_interval_ms)
+            await pacing.pause(DEADLOCK_CHECK_INTERVAL_MS)
             if not self._agent.serves_writes():
                 continue
             try:

@@ -9,7 +9,6 @@ import structlog
 
 from holdfast.api.service import AgentContext
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.timeouts import POLICY_POLL_INTERVAL_MS
 from holdfast.core.model.client_sessions import StatementId
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.monitoring.workload.resource_usage import ResourceUsageTracker
@@ -21,6 +20,9 @@ from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
+
+POLICY_POLL_INTERVAL_MS = 1000
+"""Interval at which a background service that the policy has turned off looks for a change."""
 
 
 class ClassLimitEnforcer:

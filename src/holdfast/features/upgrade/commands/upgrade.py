@@ -26,8 +26,8 @@ from holdfast.cli.output import (
     print_json,
 )
 from holdfast.cli.procedure import print_plan
-from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.system.file_status import is_directory, path_exists
 
 if TYPE_CHECKING:

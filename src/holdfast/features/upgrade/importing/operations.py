@@ -14,7 +14,6 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import Procedure, open_procedure, read_procedure
 from holdfast.api.procedure.types import PlannedStep, ProcedureKind, ProcedureRecord, ProcedureStep, Progress
 from holdfast.api.requests import require_operator_right
-from holdfast.core.config.timeouts import ImportTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.features.upgrade.importing import rules
 from holdfast.features.upgrade.importing.queries import BEGIN_AGAIN, OPEN_MANUALLY, Importer
@@ -22,6 +21,7 @@ from holdfast.features.upgrade.importing.source import parse_uri
 from holdfast.features.upgrade.importing.types import DatabaseProgress, ImportCheck, ImportLogin
 from holdfast.features.upgrade.replication import start_primary_worker
 from holdfast.features.upgrade.rules import check_space
+from holdfast.features.upgrade.timeouts import ImportTimeouts
 from holdfast.features.upgrade.types import Refusal
 from holdfast.postgres.session import DATABASE, NoResponseError
 from holdfast.system import schedule

@@ -10,7 +10,6 @@ from typing import Final
 
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.core.config.timeouts import ImportTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
@@ -28,6 +27,7 @@ from holdfast.features.upgrade.importing.types import (
 )
 from holdfast.features.upgrade.replication import format_names
 from holdfast.features.upgrade.session import Session, drop_slots, drop_subscription
+from holdfast.features.upgrade.timeouts import ImportTimeouts
 from holdfast.features.upgrade.types import Refusal
 from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.inventory import bind_fetch

@@ -10,7 +10,6 @@ from typing import Final
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.config.timeouts import ImportTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.model.quoting import quote_identifier, quote_literal
 from holdfast.core.model.session_options import SERVER_DEFAULT, build_options
@@ -20,6 +19,7 @@ from holdfast.features.upgrade.importing.types import Database, ImportState, Mem
 from holdfast.features.upgrade.inspection import run_dump
 from holdfast.features.upgrade.objects import CATALOGS, build_catalog_version, build_table_refusals
 from holdfast.features.upgrade.session import BEGIN_SNAPSHOT, Session
+from holdfast.features.upgrade.timeouts import ImportTimeouts
 from holdfast.features.upgrade.untrusted_code import FOREIGN_CODE
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.session import DATABASE, Connection, connect

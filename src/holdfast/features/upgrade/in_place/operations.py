@@ -18,7 +18,7 @@ from holdfast.api.cluster_move import read_move
 from holdfast.api.procedure.runner import Procedure, open_procedure, read_procedure
 from holdfast.api.procedure.types import PlannedStep, ProcedureKind, ProcedureRecord, ProcedureStep, Progress
 from holdfast.api.requests import build_requester_headers, record_audit_event, require_operator_right
-from holdfast.core.config.timeouts import InPlaceUpgradeTimeouts, Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, SESSIONS_PATH, AffectedSessions, DrainOptions
@@ -29,6 +29,7 @@ from holdfast.features.upgrade.in_place import rules
 from holdfast.features.upgrade.in_place.requests import send_upgrade_request
 from holdfast.features.upgrade.in_place.types import UPGRADE_PATH, NodeUpgradeStatus, UpgradeOperation, UpgradeRequest
 from holdfast.features.upgrade.local.follow_up import back_up, update_databases
+from holdfast.features.upgrade.timeouts import InPlaceUpgradeTimeouts
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.timeouts import InPlaceUpgradeTimeouts
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion
 from holdfast.core.model.node_report import NodeReport
 from holdfast.features.upgrade.local.types import Converted, Stage
+from holdfast.features.upgrade.timeouts import InPlaceUpgradeTimeouts
 from holdfast.ha.election import switchover_timeout_ms
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.ha.observation import Observation, PeerState

@@ -28,7 +28,6 @@ from holdfast.api.agent_client import AgentClient
 from holdfast.api.procedure.drain import Drain, DrainedServer
 from holdfast.api.service import ServiceRoute, build_error_response, build_file_handler, identify_requester
 from holdfast.core.config.settings import NodeSettings
-from holdfast.core.config.timeouts import InPlaceUpgradeTimeouts
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import (
@@ -54,6 +53,7 @@ from holdfast.features.upgrade.local.archive import archive_final_wal, finish_no
 from holdfast.features.upgrade.local.directories import UpgradeDirectories
 from holdfast.features.upgrade.local.node import NodeUpgrade
 from holdfast.features.upgrade.local.types import Converted, Stage
+from holdfast.features.upgrade.timeouts import InPlaceUpgradeTimeouts
 from holdfast.ha.election import switchover_timeout_ms
 from holdfast.ha.observation import Observation
 from holdfast.ha.restart_order import is_standby_ready, select_own_node

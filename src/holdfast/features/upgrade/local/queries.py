@@ -8,9 +8,9 @@ from typing import Final
 
 import psycopg
 
-from holdfast.core.config.timeouts import UpgradeCopyTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.upgrade.inspection import CopySource
+from holdfast.features.upgrade.timeouts import UpgradeCopyTimeouts
 from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.inventory import Fetch

@@ -198,11 +198,11 @@ async def test_diagnostic_snapshot_completes_when_server_hangs(lab: Lab) -> None
     assert diagnostics["processes"]
 
 
-async def test_diagnostic_snapshot_does_not_wait_for_a_login(lab: Lab) -> None:
+async def test_diagnostic_snapshot_does_not_wait_for_a_login(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server may be fenced before the login times out."""
     server = await lab.primary("a")
     instance = server.instance
-    instance.timeouts = instance.timeouts.model_copy(update={"diagnostics_timeout_ms": 600_000})
+    monkeypatch.setattr("holdfast.features.incident.capture.diagnostic_snapshot.DIAGNOSTICS_TIMEOUT_MS", 600_000)
     await instance.get_session("slots").fetch("SELECT")
     observer = await lab.connect("a")
     last_view = "select from pg_stat_activity where query ~ 'pending_restart FROM' and pid <> pg_backend_pid()"

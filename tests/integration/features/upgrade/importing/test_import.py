@@ -12,12 +12,12 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.config.timeouts import ImportTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.features.deploy.apply.queries import ObjectManager
 from holdfast.features.upgrade.importing.operations import ImportCutoverOptions, catch_up, check_cutover, transfer
 from holdfast.features.upgrade.importing.queries import Importer
 from holdfast.features.upgrade.importing.types import ImportLogin
+from holdfast.features.upgrade.timeouts import ImportTimeouts
 from holdfast.postgres.session import connect
 from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.hosts.probes import fetch

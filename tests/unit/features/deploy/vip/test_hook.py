@@ -10,8 +10,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.features.deploy.timeouts import VipTimeouts
 from holdfast.features.deploy.vip import hook
 from holdfast.features.deploy.vip.health_request import is_serving_holder
 from tests.support.proxy.cluster import until

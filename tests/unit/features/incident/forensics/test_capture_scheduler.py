@@ -14,7 +14,7 @@ from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.deadline import WaitOutcome
 from holdfast.core.model.lsn import WalPosition
 from holdfast.features.incident.capture import scheduler
-from holdfast.features.incident.capture.scheduler import CaptureManager
+from holdfast.features.incident.capture.scheduler import URGENT_SNAPSHOT_TIMEOUT_MS, CaptureManager
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.services import OptionalServices
 from holdfast.system.waiting import Wait
@@ -50,7 +50,7 @@ async def test_slow_snapshot_is_killed_only_if_the_cluster_needs_the_node(
     try:
         await Wait(30).until(lambda: bool(pid_file.read_text()))
         assert manager.waits_for_snapshot(electing, "rule")
-        clock.return_value = Timeouts.urgent_snapshot_timeout_ms
+        clock.return_value = URGENT_SNAPSHOT_TIMEOUT_MS
         assert manager.waits_for_snapshot(serving, "rule")
         assert not manager.waits_for_snapshot(electing, "rule")
         assert not manager.is_snapshot_due(electing)
