@@ -26,8 +26,7 @@ def failover(ctx: click.Context, as_json: bool) -> None:
     could be promoted, or if clients could not write after the loss of some host. In a standby region, predict the loss
     of the primary region.
     """
-    from holdfast.cluster.failover_check import read_forecast
-    from holdfast.features.cdc.operations import list_slots_at_risk
+    from holdfast.cluster.failover_check import list_slots_at_risk, read_forecast
 
     async def read(cluster: ClusterClient) -> tuple[ClusterForecast, list[str]]:
         return await read_forecast(cluster), await list_slots_at_risk(cluster)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Callable
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,15 +21,14 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
+from holdfast.cli.trial import Trial, trial_options
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.hba import normalize_rule
-from holdfast.features.canary.commands import canary_options, get_observation_s, print_report
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.cluster.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
     from holdfast.core.model.cluster_config import ClusterConfig
-    from holdfast.features.canary.operations import CanaryReport
 
 _Values = tuple[dict[str, str], list[str]]
 """Parameters and HBA rules."""
@@ -68,17 +66,16 @@ def show(as_json: bool) -> None:
 @config.command("set")
 @click.argument("assignments", nargs=-1, metavar="[NAME=VALUE]...")
 @click.option("--hba", "rules", multiple=True, metavar="RULE", help="Append a pg_hba.conf line. Can be repeated.")
-@canary_options
+@trial_options
 @_dry_run_option
 @cluster_options
 @json_option
 def set_values(
     assignments: tuple[str, ...],
     rules: tuple[str, ...],
-    canary: bool,
-    observe: int | None,
     dry_run: bool,
     as_json: bool,
+    trial: Trial | None = None,
 ) -> None:
     """Set PostgreSQL parameters (`work_mem=64MB`) or add HBA rules on all nodes, and reload the servers.
 
@@ -101,18 +98,18 @@ def set_values(
                 hba.append(rule.strip())
         return current.parameters | values, hba
 
-    _change(edit, get_observation_s(canary, observe), dry_run, as_json)
+    _change(edit, trial, dry_run, as_json)
 
 
 @config.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--hba", "rules", multiple=True, metavar="RULE", help="Remove a pg_hba.conf line. Can be repeated.")
-@canary_options
+@trial_options
 @_dry_run_option
 @cluster_options
 @json_option
 def unset(
-    names: tuple[str, ...], rules: tuple[str, ...], canary: bool, observe: int | None, dry_run: bool, as_json: bool
+    names: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json: bool, trial: Trial | None = None
 ) -> None:
     """Remove parameters or HBA rules from the cluster-wide configuration."""
     if not names and not rules:
@@ -127,20 +124,20 @@ def unset(
         kept = {name: value for name, value in current.parameters.items() if name not in removed_names}
         return kept, [rule for rule in current.hba if normalize_rule(rule) not in removed_rules]
 
-    _change(edit, get_observation_s(canary, observe), dry_run, as_json)
+    _change(edit, trial, dry_run, as_json)
 
 
 @config.command("edit")
 @click.option("--file", type=click.Path(path_type=Path), help="Take the whole configuration from this TOML file.")
-@canary_options
+@trial_options
 @_dry_run_option
 @cluster_options
 @json_option
-def edit_values(file: Path | None, canary: bool, observe: int | None, dry_run: bool, as_json: bool) -> None:
+def edit_values(file: Path | None, dry_run: bool, as_json: bool, trial: Trial | None = None) -> None:
     """Edit the parameters and HBA rules in $EDITOR. The change is refused if another one was made meanwhile."""
     if file is not None:
         values = parse_document(read_config(file, "--file"))
-        _change(lambda current: values, get_observation_s(canary, observe), dry_run, as_json)
+        _change(lambda current: values, trial, dry_run, as_json)
         return
     import tempfile
 
@@ -152,7 +149,7 @@ def edit_values(file: Path | None, canary: bool, observe: int | None, dry_run: b
     try:
         click.edit(filename=draft.name)
         edited = parse_document(read_config(path, "the edited file"))
-        _change(lambda current: edited, get_observation_s(canary, observe), dry_run, as_json, base)
+        _change(lambda current: edited, trial, dry_run, as_json, base)
         is_used = not dry_run
     finally:
         if is_used:
@@ -223,32 +220,25 @@ def _read_snapshot() -> ConfigSnapshot:
 
 def _change(
     edit: Callable[[ClusterConfig], _Values],
-    observation_s: int | None,
+    trial: Trial | None,
     dry_run: bool,
     as_json: bool,
     base: ConfigSnapshot | None = None,
 ) -> None:
     from holdfast.cluster import cluster_config
 
-    async def change(cluster: ClusterClient) -> ConfigChangeResult | CanaryReport:
+    async def change(cluster: ClusterClient) -> tuple[ConfigChangeResult, dict[str, Any]]:
         snapshot = base or await cluster_config.read_config(cluster)
-        progress = StepPrinter(quiet=as_json)
         parameters, hba = edit(snapshot.config)
-        if observation_s is None or (parameters, tuple(hba)) == (snapshot.config.parameters, snapshot.config.hba):
-            return await cluster_config.change_config(
-                cluster, snapshot, parameters, hba, dry_run=dry_run, progress=progress
-            )
-        from holdfast.features.canary import operations, preflight
+        if trial is not None and (parameters, tuple(hba)) != (snapshot.config.parameters, snapshot.config.hba):
+            return await trial.change_config(cluster, snapshot, parameters, hba, dry_run=dry_run, as_json=as_json)
+        progress = StepPrinter(quiet=as_json)
+        result = await cluster_config.change_config(
+            cluster, snapshot, parameters, hba, dry_run=dry_run, progress=progress
+        )
+        return result, {}
 
-        make_plan = partial(preflight.plan_config_change, cluster, snapshot, parameters, hba)
-        return await operations.run_canary(cluster, make_plan, progress, observation_s=observation_s, dry_run=dry_run)
-
-    result = run_with_cluster(change)
-    fields = {}
-    if not isinstance(result, cluster_config.ConfigChangeResult):
-        fields = print_report(result, as_json)
-        assert result.config is not None
-        result = result.config
+    result, fields = run_with_cluster(change)
     if as_json:
         nodes = {"nodes": _to_dict(result.nodes), "pending_nodes": result.pending_nodes}
         print_json({"ok": result.ok, "dry_run": dry_run, **asdict(result), **nodes, **fields})

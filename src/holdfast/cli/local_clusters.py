@@ -15,7 +15,7 @@ from holdfast.core.model.errors import ConfigurationError
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import NodeSettings
-    from holdfast.features.region.types import RegionResult
+    from holdfast.core.model.region import RegionResult
 
 
 class LocalClusters:

@@ -11,7 +11,7 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.drain import drain_options
 from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
-from holdfast.features.canary.commands import canary_options, get_observation_s, print_report
+from holdfast.cli.trial import Trial, trial_options
 
 if TYPE_CHECKING:
     from holdfast.core.model.drain import DrainOptions
@@ -26,7 +26,7 @@ _force_option = click.option("--force", is_flag=True, help="Restart a standby ev
 @click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
 @click.option("--agents", is_flag=True, help="Restart the agents and witnesses instead, to upgrade Holdfast.")
 @click.option("--abort", is_flag=True, help="Forget an interrupted rolling restart. No node is restarted.")
-@canary_options
+@trial_options
 @_dry_run_option
 @_force_option
 @drain_options
@@ -37,12 +37,11 @@ def restart(
     pending: bool,
     agents: bool,
     abort: bool,
-    canary: bool,
-    observe: int | None,
     dry_run: bool,
     force: bool,
     drain: DrainOptions,
     as_json: bool,
+    trial: Trial | None = None,
 ) -> None:
     """Restart PostgreSQL on all nodes, to apply parameters or a minor upgrade.
 
@@ -58,17 +57,14 @@ def restart(
         raise click.UsageError("--pending and --force apply to PostgreSQL: omit them with --agents.")
     if abort and (agents or pending or force):
         raise click.UsageError("--abort restarts nothing: omit --agents, --pending and --force.")
-    if canary and (agents or abort or force):
-        raise click.UsageError("--canary tests a pending restart of PostgreSQL: omit --agents, --abort and --force.")
+    if trial is not None and (agents or abort or force):
+        raise click.UsageError(
+            f"{trial.option} tests a pending restart of PostgreSQL: omit --agents, --abort and --force."
+        )
     progress = StepPrinter(quiet=as_json)
     fields = {}
-    if (observation_s := get_observation_s(canary, observe)) is not None:
-        from holdfast.features.canary.operations import run_canary
-        from holdfast.features.canary.preflight import plan_pending_restart
-
-        test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run, drain=drain)
-        report = run_with_cluster(lambda cluster: test(cluster, partial(plan_pending_restart, cluster)))
-        fields = print_report(report, as_json)
+    if trial is not None:
+        fields = run_with_cluster(partial(trial.test_restart, drain=drain, dry_run=dry_run, as_json=as_json))
         pending = True
     if abort:
         run_with_cluster(lambda cluster: abort_rolling_restart(cluster, progress, dry_run=dry_run))
@@ -81,7 +77,7 @@ def restart(
     try:
         steps = run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run))
     except KeyboardInterrupt as interrupt:
-        again = "the command with --pending instead of --canary" if canary else "the same command again"
+        again = "the same command again" if trial is None else f"the command with --pending instead of {trial.option}"
         interrupt.add_note(f"the agents finish a step that has begun; run {again} to continue")
         raise
     _print_steps(steps, dry_run, as_json, **fields)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from itertools import cycle
 from typing import TYPE_CHECKING
@@ -15,23 +14,22 @@ from holdfast.api.procedure.rules import describe_status
 from holdfast.api.procedure.types import ProcedureState
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.health_text import format_counts, format_coverage
+from holdfast.cli.health_text import format_counts
 from holdfast.cli.imports import suspend_garbage_collection
 from holdfast.cli.layout import format_table, get_width, wrap_text
 from holdfast.cli.output import cluster_options, expand_commands, format_finding, json_option, print_json
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Severity
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.quoting import escape_for_terminal
 from holdfast.core.model.region_health import RegionRole
-from holdfast.features.backup.commands.backup import format_backup_status
-from holdfast.features.monitoring.checks.types import HealthReport
 from holdfast.system import schedule
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from holdfast.api.client import ClusterClient
-    from holdfast.cluster.status import ClusterStatus, NodeStatus
+    from holdfast.cluster.status import ClusterStatus, NodeStatus, StatusFormatter
 
 
 @click.command()
@@ -50,9 +48,9 @@ def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
 
 
 async def _collect(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport]:
-    from holdfast.features.monitoring.checks.operations import collect_findings
+    from holdfast.cluster.health import read_health
 
-    return await collect_findings(cluster)
+    return await read_health(cluster)
 
 
 async def _watch(cluster: ClusterClient, as_json: bool) -> None:
@@ -123,27 +121,32 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
     from rich.console import Group
     from rich.text import Text
 
+    from holdfast.cluster.status import load_status_parts
+
     findings = Group(*(Text(format_finding(f), style=_STYLES.get(f.severity, "")) for f in report.findings))
     if report.is_creating:
         title = f"{snapshot.location}: being created"
         return _fit_lines(title, _render_nodes(snapshot), findings, "health      not ready yet")
     counts = f" ({format_counts(report.findings)})" if report.findings else ""
+    parts = load_status_parts()
+    notices = _collect_notices(snapshot, [line for part in parts for lines in part.notices for line in lines(snapshot)])
+    notes = [line for part in parts for lines in part.health_notes for line in lines(report)]
     return _fit_lines(
         f"{snapshot.location}: {_format_state(snapshot)}",
         _render_nodes(snapshot),
         findings,
-        *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
+        *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in notices),
         Text(f"health      ok{counts}") if report.healthy else Text(f"health      NOT OK{counts}", style="bold red"),
-        *map(Text, _format_section("", list(format_coverage(report)))),
+        *map(Text, _format_section("", notes)),
         *([] if snapshot.region is None else [Text(f"region      {snapshot.region}")]),
         f"durability  {snapshot.durability or '-'}",
         f"tolerates   {snapshot.tolerates}",
         *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
         *map(Text, _format_section("hosts", [_format_loss(host) for host in snapshot.hosts if host.problems])),
         *map(Text, _format_section("zones", [_format_loss(zone) for zone in snapshot.zones])),
-        *map(Text, _format_section("backups", list(format_backup_status(snapshot)))),
+        *map(Text, _format_added_sections(snapshot, [part.sections for part in parts])),
         *map(Text, _format_policy(snapshot)),
-        *_format_section("delayed", list(_format_delayed_standbys(snapshot))),
+        *_format_added_sections(snapshot, [part.late_sections for part in parts]),
         *_format_scheduled_switchover(snapshot),
         *_render_voters(snapshot),
         *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
@@ -182,7 +185,7 @@ def _format_role(node: NodeStatus) -> str:
     return node.role if node.agent_alive or node.role == "unknown" else f"was {node.role}"
 
 
-def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
+def _collect_notices(snapshot: ClusterStatus, added: list[str]) -> Iterator[tuple[str, str]]:
     """Yield the notices below the node table as (text, Rich style), with the most urgent last."""
     for node in snapshot.nodes:
         if node.progress:
@@ -192,8 +195,7 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
             yield f"PENDING RESTART {node.name}: {reasons} (run `holdfast restart --rolling --pending`)", "yellow"
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
-    if snapshot.last_canary is not None:
-        yield f"last canary: {snapshot.last_canary}", ""
+    yield from ((line, "") for line in added)
     for procedure in snapshot.procedures:
         yield describe_status(procedure), "" if procedure.state is ProcedureState.RUNNING else "yellow"
     if snapshot.running and not snapshot.supervised:
@@ -231,12 +233,10 @@ def _format_section(heading: str, lines: list[str]) -> list[str]:
     return [f"{'' if number else heading:12}{line}" for number, line in enumerate(lines)]
 
 
-def _format_delayed_standbys(snapshot: ClusterStatus) -> Iterator[str]:
-    for node in snapshot.nodes:
-        if (standby := node.delayed_standby) is not None:
-            position = "" if standby.lsn is None else f", at {standby.lsn}"
-            age = "" if standby.commit_ms is None else f", {time.time() - standby.commit_ms / 1000:,.0f} s behind"
-            yield f"on {node.name} (delay {standby.delay_s:,} s): {standby.state}{position}{age}"
+def _format_added_sections(snapshot: ClusterStatus, tables: list[Mapping[str, StatusFormatter]]) -> Iterator[str]:
+    for table in tables:
+        for heading, format_lines in table.items():
+            yield from _format_section(heading, list(format_lines(snapshot)))
 
 
 def _format_scheduled_switchover(snapshot: ClusterStatus) -> list[str]:

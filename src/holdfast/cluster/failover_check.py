@@ -9,6 +9,7 @@ from holdfast.api.events import read_events
 from holdfast.api.proxy_status import query_proxies
 from holdfast.cluster.components import survey_components
 from holdfast.cluster.failover_history import FailoverHistory, find_last_failover
+from holdfast.cluster.status import load_status_parts
 from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS, Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
@@ -35,6 +36,12 @@ async def read_forecast(cluster: ClusterClient) -> ClusterForecast:
     events, _ = await read_events(cluster)
     rto = estimate_rto(find_last_failover(events))
     return await forecast_failover(cluster, rto, reconnect_timeout_ms=COMMAND_DCS_TIMEOUT_MS)
+
+
+async def list_slots_at_risk(cluster: ClusterClient) -> list[str]:
+    """Describe the logical slots that, as far as a feature knows, a promotion would lose. Raises `HoldfastError`."""
+    readers = filter(None, (part.list_slots_at_risk for part in load_status_parts()))
+    return [text for read in readers for text in await read(cluster)]
 
 
 async def forecast_failover(

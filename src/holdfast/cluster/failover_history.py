@@ -13,8 +13,8 @@ from pydantic import JsonValue
 from holdfast.cluster.rule_descriptions import describe_rule
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.symptoms import parse_symptoms
 from holdfast.dcs.hlc import sort_causally
-from holdfast.features.incident.capture.symptoms import parse_symptoms
 
 MAX_ONSET_LOOKBACK_MS = 600_000
 """Maximum time by which a health status change or switchover request may precede the election that it caused."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from holdfast.cluster.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.timeouts import STATUS_MAX_DCS_AGE_S
+from holdfast.core.features import import_parts
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.client_errors import ClientErrors
 from holdfast.core.model.cluster_state import BARRIER_NAME, NO_QUORUM, ClusterState, NodeRecord, Quorum
@@ -27,6 +28,7 @@ from holdfast.core.model.components import Component, LossForecast, ProxyHost
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.node_report import EvidenceItem, HealthState, NodeReport
@@ -36,8 +38,6 @@ from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.dcs.proxy_hosts import read_proxy_hosts
-from holdfast.features.backup.dcs_records import read_backup_status
-from holdfast.features.backup.summary import BackupStatus
 from holdfast.ha.components import describe_components
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_blockers import has_alarm
@@ -106,7 +106,7 @@ class ClusterStatus:
     """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and every component.
 
     Operations wait for ``healthy``, so it ignores load, application errors and advice. What operators see is
-    `holdfast.features.monitoring.checks.types.HealthReport`.
+    `HealthReport`.
     """
 
     location: str
@@ -157,12 +157,10 @@ class ClusterStatus:
     """The effect of losing each host; empty without a primary."""
     zones: tuple[LossForecast, ...] = ()
     """The effect of losing each zone; empty without zones or without a primary."""
-    backups: BackupStatus | None = None
-    """None while the DCS is unavailable."""
+    feature_values: dict[str, Any] = field(default_factory=dict)
+    """The results of `StatusPart.readers` by name; None while the DCS is unavailable or has no cluster state."""
     procedures: tuple[ProcedureStatus, ...] = ()
     """Unfinished migrations, upgrades, canaries and rolling restarts."""
-    last_canary: str | None = None
-    """The result of a recent canary, with its reason."""
     region: RegionHealth | None = None
     """None in a cluster without another region."""
     relay: str | None = None
@@ -187,7 +185,41 @@ class ClusterStatus:
         return [*self.problems, *others, *self.proxy_restrictions, *describe_mixed_versions(self.versions)]
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self)
+        values = asdict(self)
+        feature_values: dict[str, Any] = values.pop("feature_values")
+        return values | feature_values
+
+
+StatusReader = Callable[[ClusterClient, NodeReport | None], Awaitable[object]]
+StatusFormatter = Callable[[ClusterStatus], Iterable[str]]
+
+
+@dataclass(frozen=True, slots=True)
+class StatusPart:
+    """What a feature adds to ``holdfast status`` and ``holdfast check failover``: ``STATUS`` in its part ``status``."""
+
+    readers: Mapping[str, StatusReader] = field(default_factory=dict)
+    """By key of the JSON output, a function that is given the primary's report and returns a dataclass or JSON value.
+
+    It is called only while the DCS responds, shares the time limit of the DCS, and may raise `DcsUnavailableError`.
+    """
+    notices: Sequence[StatusFormatter] = ()
+    """The lines below the findings."""
+    sections: Mapping[str, StatusFormatter] = field(default_factory=dict)
+    """By heading, the lines above the policy."""
+    late_sections: Mapping[str, StatusFormatter] = field(default_factory=dict)
+    """By heading, the lines below the policy."""
+    diagnose: Callable[[ClusterClient], Awaitable[tuple[ClusterStatus, HealthReport]]] | None = None
+    """A replacement for `holdfast.cluster.health.read_health`, which at most one feature may have."""
+    health_notes: Sequence[Callable[[HealthReport], Iterable[str]]] = ()
+    """The lines below the verdict on the health."""
+    list_slots_at_risk: Callable[[ClusterClient], Awaitable[list[str]]] | None = None
+    """Describes the logical slots that a promotion would lose."""
+
+
+def load_status_parts() -> list[StatusPart]:
+    """Return the additions of the features. The first call reads the disk."""
+    return [module.STATUS for module in import_parts("status")]
 
 
 class _DcsContents(NamedTuple):
@@ -233,29 +265,32 @@ async def _read_sources(cluster: ClusterClient) -> tuple[dict[str, NodeReport | 
 
 
 class _Operations(NamedTuple):
-    backups: BackupStatus | None = None
     procedures: tuple[ProcedureStatus, ...] = ()
-    last_canary: str | None = None
+    feature_values: Mapping[str, object] = {}
     problems: tuple[Finding, ...] = ()
 
 
-async def _read_operations(cluster: ClusterClient, primary: NodeReport | None) -> _Operations:
-    """Read the procedures and backups. If the DCS becomes unavailable, return what was read, with a finding."""
-    read = _Operations()
+async def _read_operations(
+    cluster: ClusterClient, primary: NodeReport | None, readers: Mapping[str, StatusReader]
+) -> _Operations:
+    """Read the procedures and the features' values. If the DCS fails, return what was read, with a finding."""
+    procedures: tuple[ProcedureStatus, ...] = ()
+    values = {}
     try:
         async with cluster.limit_dcs_wait():
             with suppress(StoredStateError):
-                read = read._replace(procedures=tuple(await list_procedures(cluster)))
-            read = read._replace(backups=await read_backup_status(cluster, primary))
-            entry = await cluster.dcs().get(DcsKeys(cluster.name).canary_result)
+                procedures = tuple(await list_procedures(cluster))
+            for name, read in readers.items():
+                values[name] = await read(cluster, primary)
     except DcsUnavailableError as error:
         message = f"the state of procedures and backups is incomplete: {error}"
-        return read._replace(problems=(Finding("not_examined", Severity.UNKNOWN, message),))
-    return read._replace(last_canary=None if entry is None else entry.value.decode(errors="replace"))
+        return _Operations(procedures, values, (Finding("not_examined", Severity.UNKNOWN, message),))
+    return _Operations(procedures, values)
 
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
     """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised."""
+    readers = {name: read for part in load_status_parts() for name, read in part.readers.items()}
     supervised = cluster.is_supervised()
     running = cluster.is_running()
     if running:
@@ -285,7 +320,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     is_impaired = any(f.is_serious or f == _PROXY_RECONNECTING for found in findings.values() for f in found)
     is_complete = not any(component.may_be_slow for component in survey.components)
     leader_report = reports.get(leader.node) if leader else None
-    operations = await _read_operations(cluster, leader_report) if running and reachable else _Operations()
+    operations = await _read_operations(cluster, leader_report, readers) if running and reachable else _Operations()
     return ClusterStatus(
         location=cluster.location,
         running=running,
@@ -326,10 +361,9 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         hosts=tolerance.hosts,
         zones=tolerance.zones,
         policy_changes=policy.get_non_default_values(),
-        backups=operations.backups if cluster_state else None,
+        feature_values={name: operations.feature_values.get(name) if cluster_state else None for name in readers},
         client_errors=_parse_client_errors(responses),
         procedures=operations.procedures,
-        last_canary=operations.last_canary,
         metrics=_build_metrics_urls(topology) if running else {},
         consoles=topology.list_console_urls() if running else (),
         region=region,

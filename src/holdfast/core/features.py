@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple
 
 PACKAGE: Final = "holdfast.features"
 
-Part = Literal["settings", "finding_codes", "routes", "agent", "background", "witness", "worker", "status"]
+Part = Literal["settings", "finding_codes", "routes", "agent", "background", "witness", "worker", "status", "trial"]
 """The modules through which a feature extends the core."""
 FeaturePart = Literal["incident_report", "restored_records"]
 """The modules through which a feature extends another, which could not import it without a cycle."""

@@ -125,7 +125,7 @@ async def test_agent_rolls_back_after_the_command_is_killed(cluster: LocalCluste
         assert await show(cluster, node, "max_files_per_process") == "900"
 
     async def is_rolled_back() -> bool:
-        return "the command has stopped" in ((await read_status(cluster)).last_canary or "")
+        return "the command has stopped" in ((await read_status(cluster)).feature_values["last_canary"] or "")
 
     await until(is_rolled_back)
     assert await show(cluster, node, "max_files_per_process") == "1000"

@@ -19,7 +19,7 @@ from holdfast.cluster.switchover import switch_over
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import HealthState
-from holdfast.features.incident.capture.symptoms import parse_symptoms
+from holdfast.core.model.symptoms import parse_symptoms
 from holdfast.features.incident.operations import read_incident_log
 from holdfast.postgres.installation import Installation
 from holdfast_lab.sandbox.cluster import LocalCluster

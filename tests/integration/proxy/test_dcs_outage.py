@@ -9,9 +9,9 @@ import pytest
 from holdfast.api.proxy_status import ProxyResponse
 from holdfast.cluster import components
 from holdfast.core.model.findings import Finding
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import DcsLease
-from holdfast.features.monitoring.checks.types import HealthReport
 from holdfast.proxy.run import Proxy
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.ha.components import check_proxies

@@ -9,8 +9,8 @@ import pytest
 
 from holdfast.api import proxy_status
 from holdfast.api.proxy_status import query_proxy
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.features.monitoring.checks.types import HealthReport
 from tests.support.ha.components import check_proxies
 from tests.support.proxy.cluster import Cluster
 

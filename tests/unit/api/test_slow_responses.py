@@ -22,8 +22,8 @@ from holdfast.cluster.failover_check import forecast_failover, read_forecast
 from holdfast.cluster.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
-from holdfast.features.monitoring.checks.types import HealthReport
 from holdfast.features.monitoring.response.operations import diagnose
 from holdfast.ha.components import describe_components
 from holdfast_lab.memory_dcs import MemoryDcs

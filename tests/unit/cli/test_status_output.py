@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from holdfast.cli import _COMMANDS, main
+from holdfast.cli import _CORE_COMMANDS, main
 from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
@@ -19,7 +19,7 @@ from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.features.monitoring.checks.types import HealthReport
+from holdfast.core.model.health_report import HealthReport
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
@@ -107,7 +107,7 @@ def hinting() -> None:
 
 
 def test_hints_include_selected_directory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(_COMMANDS, "hinting", f"{__name__}:hinting")
+    monkeypatch.setitem(_CORE_COMMANDS.functions, "hinting", f"{__name__}:hinting")
     plain = CliRunner().invoke(main, ["hinting"]).output
     elsewhere = CliRunner().invoke(main, ["hinting", "--dir", "/data/my cluster"]).output
     assert (

@@ -21,7 +21,7 @@ from holdfast_lab.sandbox.upgrade import create_target, retire
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import NodeSettings
-    from holdfast.features.region.types import RegionResult
+    from holdfast.core.model.region import RegionResult
 
 
 class SandboxClusters(LocalClusters):

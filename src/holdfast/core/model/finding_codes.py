@@ -169,6 +169,7 @@ GROUPS: Final = (
         codes="impostor_standby worker_down worker_unresponsive service_failed background_unresponsive check_failed",
     ),
     REDUNDANCY,
+    replace(REDUNDANCY, rank=1720, codes="cluster_degraded"),
     CodeGroup(
         1800,
         "io_saturated",

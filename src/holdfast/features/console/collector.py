@@ -13,16 +13,16 @@ from typing import Any, Final
 from holdfast.api.client import ClusterClient
 from holdfast.api.collector import Section, serve_sections
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
-from holdfast.cluster.failover_check import estimate_rto, forecast_failover
+from holdfast.cluster.failover_check import estimate_rto, forecast_failover, list_slots_at_risk
 from holdfast.cluster.failover_history import FailoverHistory, find_last_failover
+from holdfast.cluster.health import read_health
 from holdfast.cluster.status import read_status
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
-from holdfast.features.cdc.operations import list_slots_at_risk
 from holdfast.features.console.etcd_members import read_etcd_members
 from holdfast.features.console.sessions import LatestSessions
 from holdfast.features.incident.operations import read_incident_log, render_report
-from holdfast.features.monitoring.operations import collect_findings, read_activity, read_statements
+from holdfast.features.monitoring.operations import read_activity, read_statements
 from holdfast.features.monitoring.types import StatementOrder
 from holdfast.features.slo.operations import read_slo_report
 
@@ -57,7 +57,7 @@ async def _read_queries(cluster: ClusterClient) -> object:
 
 
 async def _read_findings(cluster: ClusterClient) -> object:
-    _, report = await collect_findings(cluster)
+    _, report = await read_health(cluster)
     return report.to_dict()
 
 

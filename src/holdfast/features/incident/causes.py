@@ -15,7 +15,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.formatting import format_duration
 from holdfast.core.model.node_report import HealthState
-from holdfast.features.incident.capture.symptoms import parse_symptoms
+from holdfast.core.model.symptoms import parse_symptoms
 
 RECENT_MS = 15 * 60 * 1000
 """Period before an incident in which symptoms and policy changes count as possible causes."""

@@ -70,7 +70,6 @@ GROUPS: Final = (
     ),
     replace(LATENCY, rank=1310, codes="slow_synchronous_standby"),
     replace(REDUNDANCY, rank=1700, codes="writes_blocked"),
-    replace(REDUNDANCY, rank=1720, codes="cluster_degraded"),
     CodeGroup(
         2100,
         "clients_interrupted",

@@ -7,12 +7,10 @@ from collections.abc import Sequence
 from holdfast.api.client import ClusterClient
 from holdfast.api.worker import start_worker
 from holdfast.features.monitoring.activity.operations import merge_sessions, read_activity, read_current_sessions
-from holdfast.features.monitoring.checks.operations import collect_findings
 from holdfast.features.monitoring.statements.operations import read_statements
 from holdfast.features.monitoring.statements.types import StatementStats
 
 __all__ = [
-    "collect_findings",
     "merge_sessions",
     "read_activity",
     "read_current_sessions",

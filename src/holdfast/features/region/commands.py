@@ -25,7 +25,7 @@ from holdfast.features.region.timeouts import RegionCommandTimeouts
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.features.region.types import RegionResult
+    from holdfast.core.model.region import RegionResult
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 

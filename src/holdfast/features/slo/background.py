@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from holdfast.agent.assembly import BackgroundAssembly
+from holdfast.cluster.status import load_status_parts
 from holdfast.features.slo.service import GameDayService, build_route
 from holdfast.postgres.inventory import list_unlogged_relations
 
 
 def install(process: BackgroundAssembly) -> None:
+    load_status_parts()  # now, because the installed files may have changed by the time of a game day
     context = process.context
 
     async def list_unlogged_tables() -> list[str]:

@@ -11,11 +11,11 @@ from aiohttp import web
 from playwright.async_api import Page, async_playwright, expect
 
 from holdfast.cluster.status import NodeStatus, read_status
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.features.console.site import build_site
 from holdfast.features.monitoring.activity.types import ActivityReport, SampleGap, TrafficPoint
-from holdfast.features.monitoring.checks.types import HealthReport
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 from holdfast_lab.memory_dcs import MemoryDcs

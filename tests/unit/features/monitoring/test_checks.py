@@ -14,11 +14,12 @@ from holdfast.api.collector import Collector, Result
 from holdfast.cli import main
 from holdfast.cluster.proxy_warnings import parse_findings
 from holdfast.core.model.findings import Finding, Severity, sort_findings
+from holdfast.core.model.health_report import HealthReport
 from holdfast.core.model.json_record import get_adapter
 from holdfast.features.monitoring.advisor.advice import compute_pause_s
 from holdfast.features.monitoring.checks import service
 from holdfast.features.monitoring.checks.rules import MAX_PER_CODE, select_results
-from holdfast.features.monitoring.checks.types import HealthReport, ScheduledResults
+from holdfast.features.monitoring.checks.types import ScheduledResults
 
 LOCK = Finding("lock_holder", Severity.ERROR, "2 sessions wait")
 DEBT = Finding("vacuum_debt", Severity.WARNING, "it has dead rows")

@@ -7,9 +7,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.health_report import HealthReport
 from holdfast.features.monitoring.checks import operations
 from holdfast.features.monitoring.checks.rules import describe_missing_results
-from holdfast.features.monitoring.checks.types import STILL_RUNNING, HealthReport, ScheduledResults
+from holdfast.features.monitoring.checks.types import STILL_RUNNING, ScheduledResults
 
 RUNNING = describe_missing_results(STILL_RUNNING)
 ALARM = Finding("cluster_degraded", Severity.ALARM, "automatic failover is paused")

@@ -24,13 +24,13 @@ from holdfast.cli.output import (
 )
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.formatting import format_bytes, format_duration
+from holdfast.features.backup.status import format_window
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.cluster.status import ClusterStatus
     from holdfast.core.model.json_record import JsonRecord
     from holdfast.features.backup.repository import Repository
-    from holdfast.features.backup.summary import BackupListing, BackupStatus, ListedBackup, WindowBounds
+    from holdfast.features.backup.summary import BackupListing, ListedBackup
     from holdfast.features.backup.types import JobProgress
 
 T = TypeVar("T")
@@ -278,7 +278,7 @@ def _format_listing(listing: BackupListing) -> Iterator[str]:
             rows.append((record.label, record.kind, format_timestamp(record.finished_ms), *sizes, _format_state(entry)))
         yield from format_table(rows)
     yield from (f"incomplete  {label} (running or interrupted)" for label in listing.incomplete)
-    yield from (f"recoverable {_format_window(window)}" for window in listing.windows)
+    yield from (f"recoverable {format_window(window)}" for window in listing.windows)
     if listing.problem is not None or (not listing.windows and any(entry.is_physical for entry in listing.backups)):
         yield f"NOT RECOVERABLE: {listing.problem or 'every physical backup has failed its test or lacks WAL'}"
     for earlier in reversed(listing.earlier):
@@ -292,37 +292,3 @@ def _format_state(entry: ListedBackup) -> str:
     if test is None or (entry.is_damaged and not test.has_failed):
         return entry.state
     return f"{entry.state} {format_timestamp(test.finished_ms)}" + (f": {test.error}" if test.error else "")
-
-
-def _format_window(window: WindowBounds) -> str:
-    end = f"LSN {window.end_lsn}" if window.end_ms is None else format_timestamp(max(window.start_ms, window.end_ms))
-    gap = "" if window.missing_segment is None else f", where {window.missing_segment} is missing or damaged"
-    return f"from {format_timestamp(window.start_ms)} to {end}{gap}"
-
-
-def format_backup_status(status: ClusterStatus) -> Iterator[str]:
-    """Yield the lines of ``holdfast status`` about backups."""
-    if status.backups is None:
-        return
-    yield from _format_repository(status, status.backups, "")
-    if status.backups.second is not None:
-        yield from (f"repository 2: {line}" for line in _format_repository(status, status.backups.second, " --repo 2"))
-
-
-def _format_repository(status: ClusterStatus, backups: BackupStatus, option: str) -> Iterator[str]:
-    if backups.newest is None and status.region is not None and status.region.role != "primary":
-        yield f"none here: backups are taken in region {status.region.peer}"
-    elif backups.newest is None:
-        yield expand_commands(f"none: run `holdfast backup create{option}`")
-    else:
-        record = backups.newest.backup
-        yield f"newest: {record.label} ({record.kind}, {format_timestamp(record.finished_ms)}), {backups.newest.state}"
-        yield from (f"recoverable {_format_window(window)}" for window in backups.windows)
-        if not backups.windows and backups.newest.is_physical:
-            yield expand_commands(f"NOT RECOVERABLE: see `holdfast backup list{option}`")
-    if backups.archive_lag_bytes is not None:
-        age = "" if backups.archive_lag_ms is None else f", {format_duration(backups.archive_lag_ms)}"
-        yield f"archive lag: {format_bytes(backups.archive_lag_bytes)}{age}"
-    if backups.restore_duration_ms is not None:
-        yield f"the last successful test restore took {format_duration(backups.restore_duration_ms)}"
-    yield from (f"running: {job}" for job in backups.jobs)

@@ -9,7 +9,7 @@ from holdfast.cluster.status import ClusterStatus, NodeStatus
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.features.monitoring.checks.types import CLUSTER_CREATING
+from holdfast.core.model.health_report import CLUSTER_CREATING
 
 CREATION_STEP_TIMEOUT_S = 120.0
 """Time without progress after which the missing parts of a new cluster are reported as alarms."""

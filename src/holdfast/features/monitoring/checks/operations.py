@@ -9,22 +9,14 @@ from dataclasses import replace
 
 from holdfast.api.agent_client import AgentTimeoutError
 from holdfast.api.client import ClusterClient
+from holdfast.cluster.health import escalate_outdated_checks, explain_degradation
 from holdfast.cluster.status import ClusterStatus
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
+from holdfast.core.model.health_report import HealthReport
 from holdfast.features.monitoring.checks.creation import EVENTS_MAX, explain_creation, may_be_new
-from holdfast.features.monitoring.checks.rules import (
-    describe_missing_results,
-    escalate_outdated_checks,
-    is_incident,
-    select_results,
-)
-from holdfast.features.monitoring.checks.types import (
-    SCHEDULED_CHECKS_PATH,
-    STILL_RUNNING,
-    HealthReport,
-    ScheduledResults,
-)
+from holdfast.features.monitoring.checks.rules import describe_missing_results, is_incident, select_results
+from holdfast.features.monitoring.checks.types import SCHEDULED_CHECKS_PATH, STILL_RUNNING, ScheduledResults
 from holdfast.features.monitoring.response.error_rules import escalate_overflows
 from holdfast.features.monitoring.response.operations import diagnose
 from holdfast.features.monitoring.timeouts import EVIDENCE_TIMEOUT_MS, SCHEDULED_CHECKS_WAIT_S
@@ -47,8 +39,7 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
     has_incident = status.wait_reason is not None or any(map(is_incident, current))
     scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and not has_incident)
     findings = escalate_overflows([*map(escalate_outdated_checks, current), *scheduled.findings])
-    if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
-        findings.append(_describe_degradation(status))
+    findings = explain_degradation(status, findings)
     if may_be_new(status):
         with suppress(HoldfastError):
             events = await cluster.dcs().read_events(EVENTS_MAX)
@@ -71,21 +62,6 @@ async def check_cluster(cluster: ClusterClient, progress: Callable[[str], None])
         has_ended = results.age_s is not None or bool(results.findings)
     _, report = await collect_findings(cluster, refresh=not has_ended)
     return report
-
-
-def _describe_degradation(status: ClusterStatus) -> Finding:
-    message = f"the fault tolerance is reduced or unknown ({status.tolerates})"
-    hint = ""
-    if status.paused:
-        message = "automatic failover is paused"
-        hint = "Run `holdfast resume`."
-    elif not status.supervised:
-        message = "processes that exit are not restarted"
-        hint = "Start the supervisor with `holdfast up`."
-    elif any(finding.code == "proxy_reconnecting" for finding in status.list_findings()):
-        hint = "A proxy is reconnecting to etcd, which may be electing a leader. Check again in a few seconds."
-    reasons = (*status.blockers, *(str(loss) for loss in status.hosts if loss.problems))
-    return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(reasons), hint)
 
 
 async def _fetch_scheduled_results(cluster: ClusterClient, status: ClusterStatus, *, refresh: bool) -> ScheduledResults:

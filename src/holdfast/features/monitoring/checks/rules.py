@@ -45,11 +45,3 @@ def describe_missing_results(reason: str) -> Finding:
     message = f"the setup and tuning checks have no current result: {reason}"
     hint = "To run them from this host, use `holdfast check setup` and `holdfast check tuning`."
     return Finding("scheduled_checks", Severity.UNKNOWN, message, hint=hint)
-
-
-def escalate_outdated_checks(finding: Finding) -> Finding:
-    """Keep a cluster from counting as healthy while a node's checks do not run.
-
-    The node reports that as a warning, because an alarm would make operations such as a switchover refuse.
-    """
-    return replace(finding, severity=Severity.ERROR) if finding.code == "background_unresponsive" else finding

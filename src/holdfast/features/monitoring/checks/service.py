@@ -21,14 +21,14 @@ from holdfast.api.service import AgentContext, ServiceRoute
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.health_report import HealthReport
+from holdfast.core.model.symptoms import encode_symptoms
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.features.incident.capture.symptoms import encode_symptoms
 from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.features.monitoring.checks.rules import describe_missing_results, is_incident
 from holdfast.features.monitoring.checks.types import (
     STILL_RUNNING,
-    HealthReport,
     ScheduledResults,
 )
 from holdfast.features.monitoring.timeouts import SCHEDULED_CHECKS_TIMEOUT_S, SCHEDULED_CHECKS_WAIT_S

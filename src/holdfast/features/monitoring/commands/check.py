@@ -8,12 +8,13 @@ import click
 
 from holdfast.cli.cluster_lookup import read_voter_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_FAILED
-from holdfast.cli.health_text import format_counts, format_coverage
+from holdfast.cli.health_text import format_counts
 from holdfast.cli.output import cluster_options, echo, format_finding, json_option, print_json
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.health_report import CLUSTER_CREATING
 from holdfast.features.monitoring.advisor.facts import Check
-from holdfast.features.monitoring.checks.types import CLUSTER_CREATING
+from holdfast.features.monitoring.status import format_coverage
 
 
 @click.command()

@@ -9,8 +9,9 @@ import pytest
 from pydantic import JsonValue
 
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.symptoms import encode_symptoms
 from holdfast.features.incident.analysis import build_incidents
-from holdfast.features.incident.capture.symptoms import detect_symptoms, encode_symptoms
+from holdfast.features.incident.capture.symptoms import detect_symptoms
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
 
