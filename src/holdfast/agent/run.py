@@ -11,7 +11,7 @@ from aiohttp import web
 
 from holdfast.agent import config_service, node_services, startup
 from holdfast.agent.assembly import Assembly, NodeAssembly, WitnessAssembly
-from holdfast.agent.background.setup import create_background_process
+from holdfast.agent.background_setup import create_background_process
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.dcs_member_watchdog import DcsMemberWatchdog
