@@ -19,8 +19,8 @@ class CaptureHooks:
     """The calls by which the HA loop has a failed data directory captured before it modifies it. These capture none."""
 
     in_progress = False
-    directory: Path | None = None
-    """The absolute path of the captures, which workers may read."""
+    directory = Path("/nonexistent")
+    """The absolute path of the captures, which workers may read. The default is the conventional missing one."""
 
     def observe(self, o: Observation) -> None:
         """Receive the input of each decision, without blocking."""

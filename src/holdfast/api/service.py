@@ -111,7 +111,7 @@ class WorkerEnvironment(JsonRecord):
     """The access that an agent gives to its worker processes (`holdfast.api.worker`)."""
 
     conninfo: str = field(repr=False)
-    captures_dir: Path | None
+    captures_dir: Path
     is_read_only: bool = False
     """True if the worker may only run the methods that the read-only right permits."""
 
