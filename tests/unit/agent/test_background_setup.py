@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 import holdfast
-from holdfast.agent.background import setup
+from holdfast.agent import background_setup
 from holdfast.api.service import list_feature_routes
 from holdfast.system import memory
 from holdfast.system.security.tokens import Tokens
@@ -32,14 +32,14 @@ async def test_no_service_of_another_installation_runs(
             install_replacement()
         return [feature]
 
-    monkeypatch.setattr(setup, "holdfast", SimpleNamespace(__file__=installed))
-    monkeypatch.setattr(setup, "_LOADED_INSTALLATION", setup._identify_installation())
-    monkeypatch.setattr(setup, "import_parts", import_parts)
+    monkeypatch.setattr(background_setup, "holdfast", SimpleNamespace(__file__=installed))
+    monkeypatch.setattr(background_setup, "_LOADED_INSTALLATION", background_setup._identify_installation())
+    monkeypatch.setattr(background_setup, "import_parts", import_parts)
     monkeypatch.setattr(memory, "finish_imports", Mock())
     if moment == "before the fork":
         install_replacement()
     context = Mock()
-    services = setup.create_services(Tokens("token"), context)
+    services = background_setup.create_services(Tokens("token"), context)
 
     assert feature.install.called is (moment == "never")
     if moment != "never":
