@@ -51,7 +51,7 @@ OTHER_RECORDS = frozenset({
 """Types that are stored or exchanged, but are no `JsonRecord`."""
 
 _CONSTANT = r"(?:[A-Z_]+_FORMAT|(?!_?UNDEFINED)[A-Z_]*_FILE|API_VERSION|FORMAT_VERSION)"
-_DEFINITION = re.compile(rf"(?m)^class |^{_CONSTANT}\b")
+_DEFINITION = re.compile(rf"(?m)^class |^{_CONSTANT}\b|^[A-Z_]+_DCS_KEY\b")
 _LOWER_BOUNDS = ("minimum", "exclusiveMinimum", "minItems", "minLength")
 _UPPER_BOUNDS = ("maximum", "exclusiveMaximum", "maxItems", "maxLength", "maxProperties")
 
@@ -71,6 +71,10 @@ def describe_formats() -> Formats:
             if re.fullmatch(_CONSTANT, name) and isinstance(value, int | str):
                 key = f"file {value}" if name.endswith("_FILE") else name
                 assert formats.setdefault(key, {"value": value})["value"] == value, f"two constants are named {name}"
+            elif name.endswith("_DCS_KEY"):
+                entry = {"value": DcsKeys("c").build(value)}
+                key = f"key {name.removesuffix('_DCS_KEY').lower()}"
+                assert formats.setdefault(key, entry) == entry, f"two keys are named {name}"
             elif isinstance(value, type) and _is_record(value):
                 assert records.setdefault(value.__name__, value) is value, f"two records are named {name}"
     missing = (FIXED | OTHER_RECORDS) - records.keys()

@@ -12,8 +12,8 @@ from holdfast.core.model import finding_codes
 from holdfast.core.model.findings import CODES, WEAKENING_CODES, Finding, Severity
 from holdfast.features.monitoring.advisor.facts import Check
 from holdfast.features.monitoring.response.disk_rules import VOLUME_CAUSES
+from holdfast.features.region.health_rules import RegionCondition
 from holdfast.ha.health_checks import HealthCondition
-from holdfast.ha.region_health import RegionCondition
 from tests.support.project_files import ROOT, package_files
 
 
@@ -46,7 +46,7 @@ def test_the_core_lists_every_code_that_it_raises() -> None:
         [path for path in package_files() if not path.is_relative_to(ROOT / "src/holdfast/features")]
     )
     assert {"lock_holder", "repair_failing"} <= codes
-    assert not {*codes, *HealthCondition, *RegionCondition, *WEAKENING_CODES} - {*list_codes(finding_codes)}
+    assert not {*codes, *HealthCondition, *WEAKENING_CODES} - {*list_codes(finding_codes)}
 
 
 def test_a_feature_raises_only_its_own_codes_and_those_of_the_core() -> None:
@@ -56,6 +56,6 @@ def test_a_feature_raises_only_its_own_codes_and_those_of_the_core() -> None:
         assert not codes - {*list_codes(finding_codes, *own)}, feature.__name__
 
 
-def test_the_codes_of_the_setup_tuning_and_disk_checks_are_listed() -> None:
+def test_the_codes_in_the_tables_of_features_are_listed() -> None:
     assert "clock_skew" in find_raised_codes(list(package_files()))
-    assert not {*Check, *VOLUME_CAUSES} - CODES.keys()
+    assert not {*Check, *RegionCondition, *VOLUME_CAUSES} - CODES.keys()

@@ -22,7 +22,6 @@ from holdfast.core.config.timeouts import (
     Timeouts,
 )
 from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
-from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.errors import (
     ConfigurationError,
@@ -131,9 +130,6 @@ class AgentClient:
     async def fetch_events(self) -> list[Event]:
         """Return the recent events that the agent keeps in memory."""
         return await self._get("/events", lambda body: [Event.from_json(line) for line in body.splitlines()])
-
-    async def fetch_captures(self) -> list[CaptureManifest]:
-        return await self._get("/captures", TypeAdapter(list[CaptureManifest]).validate_json)
 
     async def fetch_lost_reports(self) -> list[LostTransactionReport]:
         body = await self._get("/lost", bytes)

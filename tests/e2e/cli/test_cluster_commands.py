@@ -27,16 +27,11 @@ from holdfast.api.requests import describe_requester
 from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.lost_transactions import (
-    CHANGES_FILE,
-    LostTransaction,
-    LostTransactionReport,
-    SalvageResult,
-    TupleCounts,
-)
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult, TupleCounts
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.features.incident.lost.types import CHANGES_FILE
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import OPERATOR_NAME
 from holdfast_lab.sandbox.processes import ProcessHandle, find_postmaster

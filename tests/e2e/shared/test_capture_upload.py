@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.core.model.capture import CaptureManifest
 from holdfast.features.incident.capture.operations import read_captures
+from holdfast.features.incident.capture.types import CaptureManifest
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.agent.object_storage import KEY, FakeStorage, storage
 from tests.support.e2e.fixtures import children_named, connect, wait_for_events, wait_until_healthy

@@ -15,7 +15,7 @@ from holdfast.api.requests import send_request
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.features.backup.dcs_records import list_jobs
 from holdfast.features.backup.operations import create_backup
-from holdfast.features.backup.types import BackupKind
+from holdfast.features.backup.types import BACKUP_SUMMARY_DCS_KEY, BackupKind
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.sandbox.cluster import LocalCluster
@@ -99,7 +99,7 @@ async def test_failover_cancels_the_backup_and_the_next_one_succeeds(cluster: Lo
     await wait_until_dead(engine)
     await wait_until_healthy(cluster)
     label = (await run_json(cluster, "backup", "create"))["label"]
-    await cluster.dcs().delete(DcsKeys(cluster.name).backup_summary)  # the new primary must rebuild it
+    await cluster.dcs().delete(DcsKeys(cluster.name).build(BACKUP_SUMMARY_DCS_KEY))  # the new primary must rebuild it
     await wait_for_summary(cluster, lambda summary: summary.newest and summary.newest.backup.label == label)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 
 import pytest
@@ -55,7 +56,7 @@ async def test_node_is_added_reinitialized_and_removed(sandbox: LocalCluster) ->
     await run_node(sandbox, "reinit", "n4")
     await wait_until_healthy(sandbox)
     assert (await sandbox.agent_client("n4").fetch_report(10_000)).member not in (before, None)
-    assert await sandbox.agent_client("n4").fetch_captures()
+    assert await sandbox.agent_client("n4").get("/captures", json.loads)
 
     await send_request(sandbox, "/policy", {"nodes": {"n4": {"priority": 1}}})
     assert "name one of n1, n2, n3, n4" in await run_node(sandbox, "remove", "n44", "--json", status=2)

@@ -14,6 +14,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH
 from holdfast.features.cdc.operations import read_slots
+from holdfast.features.cdc.types import LOGICAL_SLOTS_DCS_KEY
 from holdfast.features.region.operations import promote_region, rejoin_region, switch_regions
 from holdfast.postgres.installation import Installation
 from holdfast_lab.drill.hosts.probes import fetch
@@ -79,7 +80,7 @@ async def test_move_there_and_back_loses_logical_slots_but_no_archived_wal(regio
     home, standby = regions
     await execute(home, "SELECT pg_create_logical_replication_slot('orders_cdc', 'test_decoding')")
     async with asyncio.timeout(TIMEOUT_S):
-        key = DcsKeys(standby.name).logical_slots
+        key = DcsKeys(standby.name).build(LOGICAL_SLOTS_DCS_KEY)
         while (entry := await standby.dcs().get(key)) is None or b"orders_cdc" not in entry.value:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
     await execute(home, "INSERT INTO orders VALUES (1)")

@@ -20,8 +20,8 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
-from holdfast.dcs.etcd_inspection import inspect_endpoint
 from holdfast.dcs.interface import APPENDS_PER_TRIM, WatchEvent, WatchResync
+from holdfast.features.monitoring.doctor.etcd_inspection import inspect_endpoint
 from holdfast_lab.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import TIMEOUT_S, EtcdProcess, Watcher
 

@@ -11,8 +11,8 @@ import psycopg
 import pytest
 
 from holdfast.core.model.errors import HoldfastError, PostgresError, RecoveryError
+from holdfast.features.monitoring.relation_names import RelationNames
 from holdfast.ha.repair_ladder import is_refusal
-from holdfast.postgres.relation_names import RelationNames
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live

@@ -12,10 +12,11 @@ from typing import Any
 import psycopg
 
 from holdfast.core.model.client_response import ClientResponse
-from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransactionReport
+from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.incident.lost.salvage.script import TRUST_OPTION, RecoveryScript
 from holdfast.features.incident.lost.salvage.selection import Selection
+from holdfast.features.incident.lost.types import CHANGES_FILE
 from tests.support.postgres.lab import PASSWORD, Lab, ignore_progress
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]

@@ -82,10 +82,6 @@ COLLECTOR_SECTION_TIMEOUT_S = 60.0
 """Longer than a collector's waits for any one hung source, so that the data of the others is not discarded."""
 COLLECTOR_IDLE_S = 90.0
 """Time without a result after which a collector is ended. A console in a background tab polls once a minute."""
-RELATION_NAMES_TIMEOUT_MS = 500
-"""Time for looking up the tables of lock waits. It is short, because the catalog itself may be locked."""
-RELATION_NAMES_TTL_S = 60.0
-"""Time for which those names are reused, so that a lasting lock queue causes few logins."""
 BUDGET_SAVE_INTERVAL_S = 60
 """Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
 BUDGET_IDLE_SAVE_INTERVAL_S = 600
@@ -325,8 +321,6 @@ class Timeouts(Extensible):
     """Interval at which an isolated node installs its table again, since a restart of holdfast-helper removes it."""
     grow_timeout_ms: ClassVar[int] = 600_000
     """Time for the script that grows a volume. A provider's API can take minutes."""
-    slot_report_timeout_ms: ClassVar[int] = 5000
-    """Age at which a standby's report of its copies is no longer trusted."""
     walsender_idle_timeout_ms: ClassVar[int] = 1500
     """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
     streaming.

@@ -12,9 +12,6 @@ class DcsKeys:
     def __init__(self, cluster: str) -> None:
         self.prefix = f"/holdfast/{cluster}/"
         self.cluster_state = f"{self.prefix}register"
-        self.adoption = f"{self.prefix}adoption"
-        self.adoption_slots = f"{self.adoption}/slots/"
-        """Each standby's former replication slot. Both keys exist only until the adoption is complete."""
         self.nodes = f"{self.prefix}nodes/"
         self.addresses = f"{self.prefix}addresses/"
         self.spare_members = f"{self.prefix}spare-members/"
@@ -42,9 +39,6 @@ class DcsKeys:
         self.holds = f"{self.prefix}holds/"
         self.all_hold_acknowledgements = f"{self.prefix}hold-acknowledgements/"
         self.canary_route = f"{self.prefix}canary-route"
-        self.canary_result = f"{self.prefix}canary-result"
-        """A sentence about the last canary, bound to a lease."""
-        self.logical_slots = f"{self.prefix}logical-slots"
         self.lease = f"{self.prefix}leader-lease"
         self.planned_switchover = f"{self.prefix}planned-switchover"
         self.approval = f"{self.prefix}approval"
@@ -58,12 +52,10 @@ class DcsKeys:
         self.write_probe = f"{self.prefix}write-probe"
         """Never exists; the target of the health check's failing compare-and-swap."""
         self.backup_jobs = f"{self.prefix}backup-jobs/"
-        self.backup_summary = f"{self.prefix}backup-summary"
         self.backup_retention = f"{self.prefix}backup-retention"
         """The last `RetentionSetting`."""
         self.ramp_request = f"{self.prefix}ramp-request"
         self.error_budget = f"{self.prefix}error-budget/"
-        self.game_days = f"{self.prefix}game-days"
         self.backed_up = (
             self.policy,
             self.config,
@@ -87,9 +79,9 @@ class DcsKeys:
             self.move_reports,
         ]
 
-    def repository_summary(self, number: int) -> str:
-        """Return the key of the `BackupSummary` of repository 1 or 2."""
-        return self.backup_summary if number == 1 else f"{self.backup_summary}-{number}"
+    def build(self, name: str) -> str:
+        """Return a key of a feature. ``name`` is a constant ``*_DCS_KEY``, which tools/formats.py then records."""
+        return f"{self.prefix}{name}"
 
     def node(self, name: str) -> str:
         return f"{self.nodes}{name}"

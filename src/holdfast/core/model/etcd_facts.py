@@ -1,4 +1,4 @@
-"""Observations of the etcd cluster, for ``holdfast check setup``."""
+"""Observations of the etcd cluster."""
 
 from __future__ import annotations
 
@@ -14,25 +14,6 @@ class EtcdMember:
     client_urls: tuple[str, ...] = ()
     is_learner: bool = False
     peer_urls: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class EtcdFacts:
-    """The state of one endpoint. A value is None if it could not be read."""
-
-    endpoint: str
-    problem: str | None = None
-    """The reason why a linearizable read of the cluster's keys failed."""
-    member_id: str | None = None
-    version: str | None = None
-    members: tuple[EtcdMember, ...] | None = None
-    alarms: tuple[str, ...] | None = None
-    size_bytes: int | None = None
-    quota_bytes: int | None = None
-    allows_anonymous: bool | None = None
-    """True if a client without a password, and with no certificate but that of ``[tls]``, can read the keys."""
-    skips_permission_checks: bool = False
-    """True if a limited user was seen to exceed its permissions."""
 
 
 @dataclass(frozen=True, slots=True)

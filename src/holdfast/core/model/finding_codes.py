@@ -92,6 +92,13 @@ INCOMPLETE_CHECK: Final = CodeGroup(
     "runbooks/findings.md",
     "Run `holdfast check setup`, which tests each connection.",
 )
+DURABILITY: Final = CodeGroup(
+    2600,
+    "durability_setting durability_opt_out unlogged_tables commit_warning_hidden",
+    Area.SETUP,
+    "runbooks/findings.md",
+    "Remove the setting, unless the data may be lost in a failover. Confirm the change with `holdfast check`.",
+)
 CONFIGURATION: Final = CodeGroup(
     2700,
     "config_rejected",
@@ -127,14 +134,6 @@ GROUPS: Final = (
         Area.NOW,
         "runbooks/findings.md",
         SERVICE_LOGS,
-    ),
-    CodeGroup(
-        400,
-        "region_fenced region_promotion_pending region_diverged region_unpaired region_unreachable "
-        "region_slot_lost region_not_streaming region_lag",
-        Area.NOW,
-        "runbooks/findings.md",
-        "Run `holdfast region status` in both regions.",
     ),
     CodeGroup(
         600,
@@ -210,13 +209,7 @@ GROUPS: Final = (
         "Declare more hosts, and run `holdfast apply FILE`.",
     ),
     INCOMPLETE_CHECK,
-    CodeGroup(
-        2600,
-        "durability_setting durability_opt_out unlogged_tables commit_warning_hidden region_asynchronous",
-        Area.SETUP,
-        "runbooks/findings.md",
-        "Remove the setting, unless the data may be lost in a failover. Confirm the change with `holdfast check`.",
-    ),
+    DURABILITY,
     CONFIGURATION,
     replace(
         CONFIGURATION,

@@ -19,8 +19,6 @@ from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord, get_adapter
 from holdfast.core.model.lsn import Lsn
 
-CHANGES_FILE = "changes.jsonl"
-"""File in the evidence directory from which recovery scripts are generated."""
 STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
 _STATISTICS_RELATIONS = (*STATISTICS_CATALOGS, "pg_toast.pg_toast_2619", "pg_toast.pg_toast_3429")
 """The catalogs that ANALYZE writes and their TOAST tables, which are named after the catalogs' fixed OIDs."""

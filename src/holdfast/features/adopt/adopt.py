@@ -47,7 +47,14 @@ from holdfast.features.adopt.queries import (
     is_superuser_password,
     wait_until,
 )
-from holdfast.features.adopt.types import AdoptionRecord, FormerSlot, Plan, ServerFacts
+from holdfast.features.adopt.types import (
+    ADOPTION_DCS_KEY,
+    ADOPTION_SLOTS_DCS_KEY,
+    AdoptionRecord,
+    FormerSlot,
+    Plan,
+    ServerFacts,
+)
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.quorum import default_num_sync, is_flushed_by_quorum
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
@@ -100,7 +107,7 @@ async def plan_adoption(settings: NodeSettings, agent_file: Path, server: Runnin
             )
         plan.next_step = f"The adoption is complete. {_START_AGENTS}"
         return plan
-    entry = await dcs.get(keys.adoption)
+    entry = await dcs.get(keys.build(ADOPTION_DCS_KEY))
     record = _create_record(settings, facts) if entry is None else AdoptionRecord.from_json(entry.value)
     server.instance.configuration.configure(settings.postgres, record.config)
     adoption = _NodeAdoption(settings, agent_file, server, dcs, keys, facts, record, store, owner, plan)
@@ -273,7 +280,7 @@ class _NodeAdoption:
 
     async def _plan_former_slot(self) -> FormerSlot | None:
         """Return the slot that the standby leaves. It is stored first, because a rerun could no longer find it."""
-        key = f"{self.keys.adoption_slots}{self.plan.node}"
+        key = f"{self.keys.build(ADOPTION_SLOTS_DCS_KEY)}{self.plan.node}"
         name = self.facts.get_value("primary_slot_name")
         if (entry := await self.dcs.get(key)) is not None:
             return FormerSlot.from_json(entry.value)
@@ -401,7 +408,10 @@ class _NodeAdoption:
         return []
 
     async def _put_record(self) -> None:
-        if await self.dcs.compare_and_swap(self.keys.adoption, self.record.to_json(), ABSENT_REVISION) is None:
+        if (
+            await self.dcs.compare_and_swap(self.keys.build(ADOPTION_DCS_KEY), self.record.to_json(), ABSENT_REVISION)
+            is None
+        ):
             raise HoldfastError("another adoption of this cluster has just begun: run the command again")
 
     async def _drop_former_slot(self, slot: FormerSlot) -> None:
@@ -524,4 +534,4 @@ class _NodeAdoption:
         timestamp = self.dcs.clock.tick()
         event = Event(timestamp.ms, self.plan.node, "epoch.serving", state.epoch, None, detail, timestamp)
         await self.dcs.append_event(event)
-        await self.dcs.delete_prefix(self.keys.adoption)
+        await self.dcs.delete_prefix(self.keys.build(ADOPTION_DCS_KEY))

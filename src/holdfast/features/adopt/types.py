@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import Member
@@ -14,6 +14,10 @@ from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
 from holdfast.core.model.role_lookup import HbaRule
 from holdfast.core.model.server_view import Upstream
+
+ADOPTION_DCS_KEY: Final = "adoption"
+ADOPTION_SLOTS_DCS_KEY: Final = "adoption/slots/"
+"""Each standby's former replication slot. Both keys exist only until the adoption is complete."""
 
 
 @dataclass(frozen=True, slots=True)

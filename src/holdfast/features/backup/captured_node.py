@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from holdfast.core.model.capture import CaptureFileKind, CaptureManifest
 from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.lsn import Lsn, WalPosition
@@ -18,6 +17,7 @@ from holdfast.features.backup.planning import Archive, RestorePlan, RestoreTarge
 from holdfast.features.backup.recovery import Recovery
 from holdfast.features.backup.repository import CommittedHistory, Repository
 from holdfast.features.backup.types import StageCallback
+from holdfast.features.incident.types import CaptureFileKind, CaptureManifest
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import REPLAY_SETTINGS, IsolatedServer, open_isolated_server
 from holdfast.postgres.layout import InstanceLayout, read_system_identifier

@@ -12,7 +12,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.features.backup.summary import BackupStatus, BackupSummary, build_status
-from holdfast.features.backup.types import JobStatus
+from holdfast.features.backup.types import BACKUP_SUMMARY_DCS_KEY, JobStatus
 
 
 async def list_jobs(cluster: ClusterClient) -> list[JobStatus]:
@@ -21,9 +21,15 @@ async def list_jobs(cluster: ClusterClient) -> list[JobStatus]:
     return [JobStatus.from_json(entry.value) for entry in snapshot.entries]
 
 
+def build_summary_key(cluster_name: str, repo: int) -> str:
+    """Return the key of the `BackupSummary` of repository 1 or 2."""
+    key = DcsKeys(cluster_name).build(BACKUP_SUMMARY_DCS_KEY)
+    return key if repo == 1 else f"{key}-{repo}"
+
+
 async def read_summary(cluster: ClusterClient, repo: int = 1) -> BackupSummary | None:
     """Return the summary in the DCS, or None if there is no readable one."""
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).repository_summary(repo))
+    entry = await cluster.dcs().get(build_summary_key(cluster.name, repo))
     with suppress(StoredStateError):
         return None if entry is None else BackupSummary.from_json(entry.value)
     return None

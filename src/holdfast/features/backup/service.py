@@ -18,7 +18,6 @@ from aiohttp import web
 
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
@@ -33,6 +32,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup import catalog, logical, routes, rules
 from holdfast.features.backup.archiver_client import ArchiverClient
 from holdfast.features.backup.configuration_recorder import ConfigurationRecorder
+from holdfast.features.backup.dcs_records import build_summary_key
 from holdfast.features.backup.engines.programs import find_pgbackrest_problem
 from holdfast.features.backup.jobs import JobRunner
 from holdfast.features.backup.metrics import BACKUP_METRICS
@@ -101,7 +101,7 @@ class BackupService:
             rules.qualify_findings(findings, self._number)
         )
         self._settings = agent.settings.get(BackupSettings).select(self._number)
-        self._key = DcsKeys(agent.settings.cluster.name).repository_summary(self._number)
+        self._key = build_summary_key(agent.settings.cluster.name, self._number)
         prefix = "" if self._number == 1 else "second-"
         self._scratch_dir = instance.salvage_dir.with_name(f"{prefix}test-restore-{instance.node}")
         self._summary = BackupSummary()

@@ -6,12 +6,14 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
+from typing import Final
 
 from pydantic import JsonValue
 
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 
+BACKUP_SUMMARY_DCS_KEY: Final = "backup-summary"
 REPOSITORY_FORMAT = 1
 UNLOGGED_ON_STANDBY = "a standby cannot read unlogged relations"
 """Part of the error after which a logical backup is repeated on the primary."""

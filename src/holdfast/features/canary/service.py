@@ -20,7 +20,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.features.canary import routes
 from holdfast.features.canary.timeouts import CanaryTimeouts
-from holdfast.features.canary.types import TrialRequest, TrialStatus
+from holdfast.features.canary.types import CANARY_RESULT_DCS_KEY, TrialRequest, TrialStatus
 from holdfast.postgres.installation import Installation, inspect_bin_dir
 from holdfast.postgres.instance import Instance
 from holdfast.system import schedule
@@ -203,7 +203,7 @@ class TrialService:
         text = f"the change of {trial.subject} on {self._instance.node} {outcome}: {reason}"
         with contextlib.suppress(DcsUnavailableError):
             lease = await agent.dcs.grant_lease(CanaryTimeouts.result_lease_s)
-            await agent.dcs.put(DcsKeys(agent.settings.cluster.name).canary_result, text.encode(), lease)
+            await agent.dcs.put(DcsKeys(agent.settings.cluster.name).build(CANARY_RESULT_DCS_KEY), text.encode(), lease)
         self._status = replace(self._status, state="ended")
         self._has_trial.clear()
 

@@ -8,10 +8,11 @@ from holdfast.api.client import ClusterClient
 from holdfast.cluster.status import ClusterStatus, StatusPart
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.node_report import NodeReport
+from holdfast.features.canary.types import CANARY_RESULT_DCS_KEY
 
 
 async def _read_result(cluster: ClusterClient, primary: NodeReport | None) -> str | None:
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).canary_result)
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).build(CANARY_RESULT_DCS_KEY))
     return None if entry is None else entry.value.decode(errors="replace")
 
 

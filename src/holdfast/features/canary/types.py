@@ -10,6 +10,8 @@ from typing import Final, Literal, NamedTuple
 
 from holdfast.core.model.json_record import JsonRecord
 
+CANARY_RESULT_DCS_KEY: Final = "canary-result"
+"""A sentence about the last canary, bound to a lease."""
 TRIAL_PATH: Final = "/canary"
 
 

@@ -7,10 +7,15 @@ from dataclasses import replace
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import record_audit_event, require_operator_right
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.features.cdc.types import SLOTS_PATH, SlotRegistry, SlotsReport
+from holdfast.features.cdc.types import (
+    LOGICAL_SLOTS_DCS_KEY,
+    SLOT_REPORT_TIMEOUT_MS,
+    SLOTS_PATH,
+    SlotRegistry,
+    SlotsReport,
+)
 
 
 async def read_slots(cluster: ClusterClient) -> SlotsReport:
@@ -22,7 +27,7 @@ async def read_slots(cluster: ClusterClient) -> SlotsReport:
         )
     try:
         agent = cluster.agent_client(primary)
-        return await agent.get(SLOTS_PATH, SlotsReport.from_json, Timeouts.slot_report_timeout_ms)
+        return await agent.get(SLOTS_PATH, SlotsReport.from_json, SLOT_REPORT_TIMEOUT_MS)
     except AgentUnavailableError as error:
         raise HoldfastError(
             f"could not read the logical slots from {primary}: {error}; see `holdfast status`"
@@ -55,7 +60,7 @@ async def clear_gap(cluster: ClusterClient, name: str) -> None:
         remaining = tuple(gap for gap in registry.gaps if gap.name != name)
         if remaining == registry.gaps:
             raise ConfigurationError(f'--clear-gap: no gap is recorded for slot "{name}"; see `holdfast status slots`')
-        key = DcsKeys(cluster.name).logical_slots
+        key = DcsKeys(cluster.name).build(LOGICAL_SLOTS_DCS_KEY)
         value = replace(registry, gaps=remaining).to_json()
         if await cluster.dcs().compare_and_swap(key, value, revision) is not None:
             await record_audit_event(cluster, "slots.gap_cleared", slot=name)
@@ -63,5 +68,5 @@ async def clear_gap(cluster: ClusterClient, name: str) -> None:
 
 
 async def _read_registry(cluster: ClusterClient) -> tuple[SlotRegistry, int]:
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).logical_slots)
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).build(LOGICAL_SLOTS_DCS_KEY))
     return (SlotRegistry(), 0) if entry is None else (SlotRegistry.from_json(entry.value), entry.revision)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from holdfast.api.service import AgentContext, NotPrimaryError
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.findings import Finding
@@ -18,6 +17,8 @@ from holdfast.features.cdc import rules
 from holdfast.features.cdc.queries import SlotStore
 from holdfast.features.cdc.timeouts import SLOT_SYNC_INTERVAL_MS
 from holdfast.features.cdc.types import (
+    LOGICAL_SLOTS_DCS_KEY,
+    SLOT_REPORT_TIMEOUT_MS,
     Slot,
     SlotMarker,
     SlotRegistry,
@@ -180,7 +181,7 @@ class PrimarySlots:
         known = self._registry
         if self._position is None or not (force or known is None or known.slot_ids or known.gaps or self._consumers):
             return
-        key = DcsKeys(self._agent.settings.cluster.name).logical_slots
+        key = DcsKeys(self._agent.settings.cluster.name).build(LOGICAL_SLOTS_DCS_KEY)
         entry = await self._agent.dcs.get(key)
         stored = SlotRegistry() if entry is None else SlotRegistry.from_json(entry.value)
         o = self._require_observation()
@@ -233,7 +234,7 @@ class PrimarySlots:
 
     def _find_problem(self, slot: Slot, node: str) -> str | None:
         request, at_ms = self._requests.get(node, (None, 0))
-        if request is None or monotonic_ms() - at_ms > Timeouts.slot_report_timeout_ms:
+        if request is None or monotonic_ms() - at_ms > SLOT_REPORT_TIMEOUT_MS:
             return "the standby has not reported; if that lasts, check that it streams and has wal_level = logical"
         if request.slot_ids.get(slot.name) != slot.slot_id or slot.name not in request.problems:
             return "the standby has not copied it yet"

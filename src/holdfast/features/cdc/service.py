@@ -24,7 +24,7 @@ from holdfast.features.cdc.primary import PrimarySlots
 from holdfast.features.cdc.queries import SlotStore, count_ready, read_unrecorded
 from holdfast.features.cdc.standby import StandbySlots
 from holdfast.features.cdc.timeouts import SLOT_SYNC_INTERVAL_MS
-from holdfast.features.cdc.types import SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
+from holdfast.features.cdc.types import LOGICAL_SLOTS_DCS_KEY, SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.ha.observation import Observation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.logical_slots import is_logical, list_marked
@@ -134,7 +134,7 @@ class SlotService:
         if remote.state.leader is None or (record := remote.find_node(remote.state.leader.node)) is None:
             return
         request = SyncRequest(REGION_SLOT_NODE)
-        key = DcsKeys(self._agent.settings.cluster.name).logical_slots
+        key = DcsKeys(self._agent.settings.cluster.name).build(LOGICAL_SLOTS_DCS_KEY)
         slots = SyncResponse.from_json(await self._client.exchange(record.api_url, SYNC_PATH, request.to_json())).slots
         if self._mirrored == (current := (epoch, [(slot.name, slot.slot_id) for slot in slots])):
             return
@@ -206,7 +206,7 @@ class SlotService:
         if not self._instance.configuration.needs_feedback:
             return
         store = SlotStore(self._instance)
-        key = DcsKeys(self._agent.settings.cluster.name).logical_slots
+        key = DcsKeys(self._agent.settings.cluster.name).build(LOGICAL_SLOTS_DCS_KEY)
         try:
             async with asyncio.timeout(SLOT_PROMOTION_TIMEOUT_MS / 1000):
                 await self._standby.close()

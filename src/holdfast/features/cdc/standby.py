@@ -14,12 +14,11 @@ from typing import Final
 
 import structlog
 
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import WalPosition
 from holdfast.features.cdc import rules
 from holdfast.features.cdc.queries import SlotStore, has_segment
-from holdfast.features.cdc.types import Slot, SlotFiles, SlotMarker, SyncRequest, SyncResponse
+from holdfast.features.cdc.types import SLOT_REPORT_TIMEOUT_MS, Slot, SlotFiles, SlotMarker, SyncRequest, SyncResponse
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
@@ -298,4 +297,4 @@ class StandbySlots:
         copy.confirmed_lsn = slot.confirmed_lsn
         if problem is None:
             copy.last_restart = None
-        await schedule.delay(min(_IDLE_FACTOR * (monotonic_ms() - started_ms), Timeouts.slot_report_timeout_ms) / 1000)
+        await schedule.delay(min(_IDLE_FACTOR * (monotonic_ms() - started_ms), SLOT_REPORT_TIMEOUT_MS) / 1000)

@@ -11,8 +11,11 @@ from pydantic import StringConstraints
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import Lsn, WalPosition
 
+LOGICAL_SLOTS_DCS_KEY: Final = "logical-slots"
 SLOTS_PATH: Final = "/slots"
 SYNC_PATH: Final = "/slots/sync"
+SLOT_REPORT_TIMEOUT_MS: Final = 5000
+"""Timeout of a request for a `SlotsReport`, and the age at which a standby's report is no longer trusted."""
 SlotName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9_]{1,63}$")]
 TABLE_SYNC_NAME: Final = re.compile(r"pg_\d+_sync_\d+_\d+")
 

@@ -13,7 +13,6 @@ from holdfast.api.events import read_events
 from holdfast.cluster.failover_history import split_by_failover
 from holdfast.core.config.policy import Policy
 from holdfast.core.features import import_parts
-from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import BackupError, ConfigurationError, DcsUnavailableError
@@ -21,6 +20,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.analysis import Incident, build_incidents
 from holdfast.features.incident.capture.repository import FILES_DIR, decrypt_capture, verify_capture
+from holdfast.features.incident.capture.types import CaptureManifest
 from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.slo_impact import ServiceObjectives
 from holdfast.features.incident.types import ReportSection

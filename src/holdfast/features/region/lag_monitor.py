@@ -14,7 +14,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_SLOT_NODE
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.ha.region_health import RegionCondition, RegionSample, RegionTracker, describe_role
+from holdfast.features.region.health_rules import RegionCondition, RegionSample, RegionTracker, describe_role
 from holdfast.postgres.config import get_slot_name
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS

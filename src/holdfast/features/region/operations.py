@@ -19,7 +19,7 @@ from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import build_requester_headers
 from holdfast.cluster.cluster_config import read_config
 from holdfast.cluster.switchover import report_sessions
-from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS, Timeouts
+from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
@@ -37,7 +37,7 @@ from holdfast.core.model.region import (
 from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.features.cdc.types import SLOTS_PATH, SlotsReport
+from holdfast.features.cdc.types import SLOT_REPORT_TIMEOUT_MS, SLOTS_PATH, SlotsReport
 from holdfast.features.region.preflight import find_refusals
 from holdfast.features.region.rules import find_unlisted_clones
 from holdfast.features.region.timeouts import RegionCommandTimeouts
@@ -206,7 +206,7 @@ async def _check_switchover(cluster: ClusterClient, old: RegionView, *, lose_slo
         raise HoldfastError(f"cannot switch over: {old.name} has no primary; {_STATUS_HINT}")
     warnings = [str(finding) for finding in old.reports[old.primary].findings if finding.code == UNLOGGED_TABLES]
     agent = cluster.client_for(old.urls[old.primary], cluster.auth_headers)
-    if slots := (await agent.get(SLOTS_PATH, SlotsReport.from_json, Timeouts.slot_report_timeout_ms)).slots:
+    if slots := (await agent.get(SLOTS_PATH, SlotsReport.from_json, SLOT_REPORT_TIMEOUT_MS)).slots:
         problem = describe_slot_loss(slot.name for slot in slots)
         if not lose_slots:
             raise HoldfastError(f"cannot switch over: {problem}. Drop them, or give --lose-slots")

@@ -28,9 +28,8 @@ from holdfast.features.slo.settings import GameDayFault, GameDayPolicy, WeeklySc
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.api.monitoring.error_budget import SloReport
     from holdfast.core.config.policy import Policy
-    from holdfast.features.slo.types import GameDay, GameDayHistory
+    from holdfast.features.slo.types import GameDay, GameDayHistory, SloReport
 
 
 @click.command()

@@ -7,15 +7,23 @@ import time
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.api.monitoring.error_budget import BudgetRecord, SloReport, build_slo_report
+from holdfast.api.monitoring.error_budget import BudgetRecord
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.requests import build_requester_headers
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.json_record import get_adapter
+from holdfast.features.slo.rules import build_slo_report
 from holdfast.features.slo.settings import GameDayFault
 from holdfast.features.slo.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
-from holdfast.features.slo.types import GAME_DAY_PATH, GameDay, GameDayHistory, GameDayResult
+from holdfast.features.slo.types import (
+    GAME_DAY_PATH,
+    GAME_DAYS_DCS_KEY,
+    GameDay,
+    GameDayHistory,
+    GameDayResult,
+    SloReport,
+)
 from holdfast.system.waiting import Wait
 
 
@@ -33,7 +41,7 @@ async def read_slo_report(cluster: ClusterClient) -> SloReport:
 
 
 async def read_game_day_history(cluster: ClusterClient) -> GameDayHistory:
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).game_days)
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).build(GAME_DAYS_DCS_KEY))
     return GameDayHistory() if entry is None else GameDayHistory.from_json(entry.value)
 
 

@@ -1,12 +1,21 @@
-"""Selection and evaluation of game days. Times are Unix milliseconds."""
+"""Evaluation of the objectives, and selection and evaluation of game days. Times are Unix milliseconds."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from holdfast.accounting.loss_proof import compute_loss_window_ms, remove_duplicates
-from holdfast.api.monitoring.error_budget import DAY_MS
+from holdfast.api.monitoring.error_budget import (
+    AVAILABILITY,
+    DAY_MS,
+    HOUR_MS,
+    LATENCY,
+    BudgetRecord,
+    RequestCounts,
+    get_targets_percent,
+    sum_counts,
+)
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.formatting import format_duration, pluralize
@@ -15,7 +24,14 @@ from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.types import Incident
 from holdfast.features.slo.settings import GameDayFault, GameDayPolicy, WeeklySchedule
 from holdfast.features.slo.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
-from holdfast.features.slo.types import GameDay, GameDayHistory, GameDayResult, GameDayTrigger
+from holdfast.features.slo.types import (
+    GameDay,
+    GameDayHistory,
+    GameDayResult,
+    GameDayTrigger,
+    ObjectiveStatus,
+    SloReport,
+)
 
 
 def advance_schedule(history: GameDayHistory, schedule: str | None, now_ms: int) -> tuple[GameDayHistory, int | None]:
@@ -90,3 +106,60 @@ def evaluate_game_day(
         rpo_ms=rpo_ms,
         max_rpo_ms=max_rpo_ms,
     )
+
+
+def build_slo_report(records: Collection[BudgetRecord], policy: Policy, now_ms: int) -> SloReport:
+    """Evaluate the objectives. A period includes the whole clock hour in which it begins."""
+
+    def sum_last(period_ms: int) -> RequestCounts:
+        # A proxy's clock may be slightly ahead. Hours further in the future would distort the burn rates until then.
+        hours = range((now_ms - period_ms) // HOUR_MS, now_ms // HOUR_MS + 2)
+        return sum_counts(counts for r in records for hour, counts in r.hours.items() if hour in hours)
+
+    window_ms = policy.objective_window_days * DAY_MS
+    window = sum_last(window_ms)
+    last_hour = sum_last(HOUR_MS)
+    last_hours = sum_last(6 * HOUR_MS)
+    outcomes = {AVAILABILITY: "succeed", LATENCY: f"take at most {policy.objective_latency_ms} ms"}
+    objectives = []
+    for name, target in get_targets_percent(policy).items():
+        bad = window.count_bad(policy)[name]
+        used = _compute_burn_rate(window, name, policy)
+        objectives.append(
+            ObjectiveStatus(
+                name,
+                f"{target:g} % of requests {outcomes[name]}",
+                target,
+                100 - 100 * bad / window.requests if window.requests else None,
+                bad,
+                None if used is None else round(100 - 100 * used, 4),
+                _compute_burn_rate(last_hour, name, policy),
+                _compute_burn_rate(last_hours, name, policy),
+            )
+        )
+    start_ms = max(now_ms - window_ms, min((r.from_ms for r in records), default=now_ms))
+    covered_ms = _measure_coverage_ms(records, start_ms, now_ms)
+    return SloReport(
+        policy.objective_window_days,
+        round(100 * covered_ms / window_ms, 4),
+        covered_ms // 1000,
+        max(0, now_ms - start_ms - covered_ms) // 1000,
+        window.requests,
+        max((r.until_ms for r in records), default=None),
+        tuple(objectives),
+    )
+
+
+def _compute_burn_rate(counts: RequestCounts, objective: str, policy: Policy) -> float | None:
+    allowed = counts.requests * (100 - get_targets_percent(policy)[objective]) / 100
+    return round(counts.count_bad(policy)[objective] / allowed, 6) if allowed else None
+
+
+def _measure_coverage_ms(records: Iterable[BudgetRecord], start_ms: int, end_ms: int) -> int:
+    """Return the length of the union of the records' periods between two times."""
+    covered_ms = 0
+    for record in sorted(records, key=lambda record: record.from_ms):
+        until_ms = min(record.until_ms, end_ms)
+        covered_ms += max(0, until_ms - max(record.from_ms, start_ms))
+        start_ms = max(start_ms, until_ms)
+    return covered_ms

@@ -29,6 +29,7 @@ from holdfast.features.slo import inspection, routes, rules
 from holdfast.features.slo.agent import InjectFault
 from holdfast.features.slo.settings import GameDayFault, GameDayPolicy
 from holdfast.features.slo.types import (
+    GAME_DAYS_DCS_KEY,
     MAX_REASON_LENGTH,
     SUSPENSION_REASON,
     GameDay,
@@ -61,7 +62,7 @@ class GameDayService:
         self._inject = inject
         self._list_unlogged_tables = list_unlogged_tables
         self._get_cluster_state = get_cluster_state
-        self._key = DcsKeys(agent.settings.cluster.name).game_days
+        self._key = DcsKeys(agent.settings.cluster.name).build(GAME_DAYS_DCS_KEY)
         self._lock = asyncio.Lock()
         self._history = GameDayHistory()
         self._revision = ABSENT_REVISION

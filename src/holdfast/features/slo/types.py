@@ -1,4 +1,4 @@
-"""The history of game days. Times are Unix milliseconds."""
+"""The report on the objectives, and the history of game days. Times are Unix milliseconds."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.features.slo.settings import GameDayFault
 
+GAME_DAYS_DCS_KEY: Final = "game-days"
 GAME_DAY_PATH: Final = "/game-day"
 MAX_GAME_DAYS: Final = 200
 MAX_REASON_LENGTH: Final = 1000
@@ -81,3 +82,39 @@ class GameDayHistory(JsonRecord):
             self.is_suspended and day.result is not GameDayResult.PASSED
         )
         return replace(self, days=tuple(days.values()), is_suspended=is_suspended)
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectiveStatus:
+    """The state of one objective. A value is None if there was no request in its period."""
+
+    name: str
+    description: str
+    target_percent: float
+    measured_percent: float | None
+    bad_requests: int
+    budget_remaining_percent: float | None
+    """Negative if the objective is missed."""
+    burn_rate_1h: float | None
+    """Share of bad requests relative to the share that the objective allows, in this and the previous clock hour."""
+    burn_rate_6h: float | None
+
+    @property
+    def is_spent(self) -> bool:
+        return self.budget_remaining_percent is not None and self.budget_remaining_percent <= 0
+
+
+@dataclass(frozen=True, slots=True)
+class SloReport:
+    """The objectives over the rolling window."""
+
+    window_days: int
+    covered_percent: float
+    """Share of the window in which at least one proxy was counting."""
+    covered_s: int
+    """The same as a duration."""
+    gap_s: int
+    """Time in the window, after the first record, in which no proxy is known to have been counting."""
+    requests: int
+    updated_at_ms: int | None
+    objectives: tuple[ObjectiveStatus, ...]

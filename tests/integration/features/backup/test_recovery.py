@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_INTERRUPTED
-from holdfast.core.model.capture import CaptureRequest, CaptureTrigger
+from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.errors import BackupError
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.planning import RestoreTarget
@@ -25,6 +25,7 @@ from holdfast.features.backup.types import BackupRecord
 from holdfast.features.backup.verification import verify_backup
 from holdfast.features.incident.capture.inventory import CaptureWalRange
 from holdfast.features.incident.capture.repository import verify_capture
+from holdfast.features.incident.capture.types import CaptureRequest
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.files import change_owner, make_directory

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
+from holdfast.features.region.health_rules import RegionSample
 from holdfast.features.region.lag_monitor import sample_region
-from holdfast.ha.region_health import RegionSample
 from holdfast.postgres.server import Server
 from tests.support.postgres.lab import DEADLINE_S, Lab
 

@@ -8,20 +8,15 @@ from typing import Any
 import pytest
 
 from holdfast.api.monitoring.budget_ledger import BudgetLedger
-from holdfast.api.monitoring.error_budget import (
-    DAY_MS,
-    HOUR_MS,
-    BudgetRecord,
-    RequestCounts,
-    SloReport,
-    build_slo_report,
-)
+from holdfast.api.monitoring.error_budget import DAY_MS, HOUR_MS, BudgetRecord, RequestCounts
 from holdfast.core.config.policy import DEFAULT_POLICY, LATENCY_OBJECTIVES_MS, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.dcs.clock import HybridClock
 from holdfast.features.slo.commands import format_slo_report
+from holdfast.features.slo.rules import build_slo_report
+from holdfast.features.slo.types import SloReport
 from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 
 KEYS = DcsKeys("shop")

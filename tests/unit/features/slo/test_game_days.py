@@ -25,7 +25,14 @@ from holdfast.features.slo.agent import inject_fault
 from holdfast.features.slo.rules import evaluate_game_day
 from holdfast.features.slo.service import GameDayService
 from holdfast.features.slo.settings import GameDayFault, WeeklySchedule
-from holdfast.features.slo.types import MAX_GAME_DAYS, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
+from holdfast.features.slo.types import (
+    GAME_DAYS_DCS_KEY,
+    MAX_GAME_DAYS,
+    GameDay,
+    GameDayHistory,
+    GameDayResult,
+    GameDayTrigger,
+)
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
@@ -70,7 +77,7 @@ class World:
         return GameDayService(self.agent, inject, self.list_unlogged_tables, lambda: self.agent.control.cluster_state)
 
     async def read_results(self) -> list[str]:
-        entry = await self.agent.dcs.get(DcsKeys("shop").game_days)
+        entry = await self.agent.dcs.get(DcsKeys("shop").build(GAME_DAYS_DCS_KEY))
         return [day.result.value for day in GameDayHistory.from_json(entry.value).days]
 
 

@@ -18,7 +18,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import ClientBackend, DrainOptions
 from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.lsn import Lsn, WalPosition
-from holdfast.features.cdc.types import SlotRegistry, SlotsReport, SlotStatus
+from holdfast.features.cdc.types import LOGICAL_SLOTS_DCS_KEY, SlotRegistry, SlotsReport, SlotStatus
 from holdfast.features.upgrade import cutover, fence, operations, preflight, replication, rules
 from holdfast.features.upgrade.context import Upgrade
 from holdfast.features.upgrade.cutover import CutoverOptions
@@ -162,7 +162,7 @@ async def test_finish_is_refused_while_the_source_has_a_slot_of_a_consumer(
     else:
         clusters.source.find_serving_primary.return_value = None
         registry = SlotRegistry(slot_ids=dict.fromkeys((OWN_SLOT.name, FEED.name), WalPosition(1, Lsn(0))))
-        await clusters.source.dcs().put(DcsKeys("main").logical_slots, registry.to_json())
+        await clusters.source.dcs().put(DcsKeys("main").build(LOGICAL_SLOTS_DCS_KEY), registry.to_json())
     procedure = AsyncMock()
     with pytest.raises(HoldfastError, match=r"\(feed\).*--lose-slots"):
         await operations.finish_upgrade(procedure, clusters.upgrade, Mock())

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.core.model.capture import CaptureFileKind
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.features.incident.capture.rules import CaptureCandidate
+from holdfast.features.incident.capture.types import CaptureFileKind
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.wal.timelines import format_segment_name, list_segment_names

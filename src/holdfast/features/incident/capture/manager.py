@@ -16,7 +16,7 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast import __version__
-from holdfast.core.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger
+from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.cluster_state import NO_INCARNATION
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn, is_on_history
@@ -24,6 +24,7 @@ from holdfast.features.incident.capture.diagnostic_snapshot import serialize_sna
 from holdfast.features.incident.capture.file_copy import CaptureCancelledError, CaptureWriteError
 from holdfast.features.incident.capture.inventory import CaptureWalRange
 from holdfast.features.incident.capture.repository import get_captures_dir, prepare_snapshots_dir
+from holdfast.features.incident.capture.types import CaptureManifest, CaptureRequest
 from holdfast.features.incident.capture.worker import (
     CaptureJob,
     CaptureWorker,

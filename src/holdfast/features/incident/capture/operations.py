@@ -7,13 +7,15 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path, PurePath
 
+from pydantic import TypeAdapter
+
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.worker import start_worker
-from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture import repository
 from holdfast.features.incident.capture.file_copy import make_private_directory
+from holdfast.features.incident.capture.types import CaptureManifest
 from holdfast.system.storage.encryption import Decryptor
 
 DownloadProgressCallback = Callable[[int, int], None]
@@ -26,7 +28,9 @@ async def read_captures(cluster: ClusterClient) -> tuple[list[CaptureManifest], 
     unreachable: list[str] = []
     for name in cluster.nodes:
         try:
-            captures += await cluster.agent_client(name).fetch_captures()
+            captures += await cluster.agent_client(name).get(
+                "/captures", TypeAdapter(list[CaptureManifest]).validate_json
+            )
         except AgentUnavailableError:
             unreachable.append(name)
     return sorted(captures, key=lambda c: (c.started_at_ms, c.node)), unreachable

@@ -13,10 +13,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from holdfast.core.model.capture import CAPTURE_FORMAT, CapturedFile, CaptureManifest, CaptureState, file_from_json
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.features.incident.capture.file_copy import CHUNK_BYTES, make_private_directory
 from holdfast.features.incident.capture.rules import select_expired
+from holdfast.features.incident.capture.types import (
+    CAPTURE_FORMAT,
+    CapturedFile,
+    CaptureManifest,
+    CaptureState,
+    file_from_json,
+)
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.file_status import is_regular_file
 from holdfast.system.files import make_directory, sync_directory, write_durably

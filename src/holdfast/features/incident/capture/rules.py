@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from holdfast.core.model.capture import CaptureFileKind, OmissionReason, OmittedItem
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.features.incident.capture.types import CaptureFileKind, OmissionReason, OmittedItem
 from holdfast.ha.observation import Observation
 
 KIND_PRIORITY = tuple(CaptureFileKind)

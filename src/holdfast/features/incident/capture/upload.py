@@ -16,9 +16,9 @@ from pathlib import Path, PurePosixPath
 from typing import Protocol
 from urllib.parse import urlsplit
 
-from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture import repository
+from holdfast.features.incident.capture.types import CaptureManifest
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.commands import get_operator_environment
 from holdfast.system.storage.s3 import S3Bucket, S3Credentials

@@ -19,7 +19,10 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.core.model.capture import (
+from holdfast.core.model.errors import PostgresError
+from holdfast.features.incident.capture import file_copy, repository, rules
+from holdfast.features.incident.capture.inventory import CaptureSource, CaptureWalRange, collect_sources
+from holdfast.features.incident.capture.types import (
     CapturedFile,
     CaptureFileKind,
     CaptureManifest,
@@ -30,9 +33,6 @@ from holdfast.core.model.capture import (
     VolumeSnapshotResult,
     file_to_json,
 )
-from holdfast.core.model.errors import PostgresError
-from holdfast.features.incident.capture import file_copy, repository, rules
-from holdfast.features.incident.capture.inventory import CaptureSource, CaptureWalRange, collect_sources
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout, get_free_bytes
 from holdfast.system.file_status import is_regular_file, path_exists

@@ -13,7 +13,7 @@ from aiohttp import web
 from holdfast.api.agent_client import CHUNK_BYTES
 from holdfast.api.service import ServiceRoute, build_file_handler
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
-from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransactionReport, WalAnalysisFailure
+from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import WalPosition
 from holdfast.features.incident import routes
 from holdfast.features.incident.lost.divergent_wal import (
@@ -22,6 +22,7 @@ from holdfast.features.incident.lost.divergent_wal import (
     list_report_files,
 )
 from holdfast.features.incident.lost.files import ARCHIVE_SUFFIX
+from holdfast.features.incident.lost.types import CHANGES_FILE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.rejoin import ProgressCallback, RewindSource
 from holdfast.system.storage.encryption import Encryptor

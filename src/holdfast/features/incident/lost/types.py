@@ -7,6 +7,9 @@ from dataclasses import dataclass, field
 
 from holdfast.core.model.quoting import format_name
 
+CHANGES_FILE = "changes.jsonl"
+"""File in the evidence directory from which recovery scripts are generated."""
+
 RowValues = Mapping[str, str | None]
 """Values by column, as the type's output function prints them; None is NULL."""
 

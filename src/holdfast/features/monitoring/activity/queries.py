@@ -8,10 +8,10 @@ from typing import Final
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.monitoring.activity.rules import PREPARED, BackendRow, LockWait, modes_conflict
 from holdfast.features.monitoring.activity.types import StopAction
+from holdfast.features.monitoring.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.priority import prioritize_sampler

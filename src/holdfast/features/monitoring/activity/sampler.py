@@ -24,13 +24,13 @@ from holdfast.features.monitoring.activity.types import (
     StopRequest,
 )
 from holdfast.features.monitoring.advisor.types import SlowExecution
+from holdfast.features.monitoring.relation_names import RelationNames
 from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
 from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.features.monitoring.timeouts import ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.redaction import redact_text
-from holdfast.postgres.relation_names import RelationNames
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.system.clock import monotonic_ms
 

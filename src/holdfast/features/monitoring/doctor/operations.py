@@ -20,8 +20,8 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts
 from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.dcs.etcd_inspection import inspect_endpoint
 from holdfast.dcs.etcd_members import find_endpoints
+from holdfast.features.monitoring.doctor.etcd_inspection import inspect_endpoint
 from holdfast.features.monitoring.doctor.host import collect_host_facts, inspect_certificate
 from holdfast.features.monitoring.doctor.listeners import TlsFiles, probe_listener
 from holdfast.features.monitoring.doctor.types import AgentFacts, ClusterFacts, ListenerFacts, ProxyFacts

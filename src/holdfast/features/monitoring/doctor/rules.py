@@ -6,13 +6,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.core.model.etcd_facts import EtcdFacts
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.host_facts import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.dcs.etcd_version import SECURE_RELEASES, parse_version, survives_kill
-from holdfast.features.monitoring.doctor.types import ClusterFacts, ListenerFacts, ProxyFacts, TlsState
+from holdfast.features.monitoring.doctor.types import ClusterFacts, EtcdFacts, ListenerFacts, ProxyFacts, TlsState
 
 MAX_CLOCK_SKEW_S: Final = 1.0
 EXPIRY_WARNING_DAYS: Final = 30

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.core.model.etcd_facts import EtcdFacts
+from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.host_facts import CertificateFacts, HostFacts
 from holdfast.core.model.region_health import RegionHealth
@@ -20,6 +20,25 @@ class TlsState(StrEnum):
     FAILED = "failed"
     NO_CA = "no_ca"
     """The listener offers TLS, but the command has no CA with which to verify it."""
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdFacts:
+    """The state of one endpoint. A value is None if it could not be read."""
+
+    endpoint: str
+    problem: str | None = None
+    """The reason why a linearizable read of the cluster's keys failed."""
+    member_id: str | None = None
+    version: str | None = None
+    members: tuple[EtcdMember, ...] | None = None
+    alarms: tuple[str, ...] | None = None
+    size_bytes: int | None = None
+    quota_bytes: int | None = None
+    allows_anonymous: bool | None = None
+    """True if a client without a password, and with no certificate but that of ``[tls]``, can read the keys."""
+    skips_permission_checks: bool = False
+    """True if a limited user was seen to exceed its permissions."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from holdfast.core.model.server_rules import MemoryState, SessionSample
+from holdfast.features.monitoring.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.features.monitoring.response.types import (
     PreparedTransaction,
     ServerEvidence,
@@ -24,7 +25,6 @@ from holdfast.postgres.health import read_recovery_state
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import read_child_titles
-from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
 from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget

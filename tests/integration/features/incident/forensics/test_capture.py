@@ -20,14 +20,7 @@ import pyrage
 import pytest
 
 from holdfast.core.config.settings import PostgresSettings
-from holdfast.core.model.capture import (
-    CaptureFileKind,
-    CaptureManifest,
-    CaptureRequest,
-    CaptureState,
-    CaptureTrigger,
-    OmissionReason,
-)
+from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.server_view import ServerStatus
@@ -45,6 +38,13 @@ from holdfast.features.incident.capture.repository import (
     verify_capture,
 )
 from holdfast.features.incident.capture.symptoms import detect_symptoms
+from holdfast.features.incident.capture.types import (
+    CaptureFileKind,
+    CaptureManifest,
+    CaptureRequest,
+    CaptureState,
+    OmissionReason,
+)
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker, compute_directory_identity
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout

@@ -20,13 +20,14 @@ from holdfast.accounting.lost_reports import drop_duplicate_reports
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransactionReport, TupleCounts
+from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.features.incident.lost import files
 from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.features.incident.lost.salvage import isolated_server, output, spool
 from holdfast.features.incident.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.features.incident.lost.salvage.tables import TupleReader
 from holdfast.features.incident.lost.service import report_lost_transactions
+from holdfast.features.incident.lost.types import CHANGES_FILE
 from holdfast.postgres.instance import Instance
 from holdfast.system.storage.encryption import Decryptor, Encryptor
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation

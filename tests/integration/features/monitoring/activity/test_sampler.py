@@ -16,10 +16,10 @@ from holdfast.features.monitoring.activity.sampler import ActivitySampler, StopR
 from holdfast.features.monitoring.activity.store import ActivityStore, decode_slots
 from holdfast.features.monitoring.activity.types import StopAction, StopRequest
 from holdfast.features.monitoring.advisor.types import SlowExecution
+from holdfast.features.monitoring.relation_names import RelationNames
 from holdfast.features.monitoring.response.queries import sample_server
 from holdfast.features.monitoring.response.usage import UsageHistory
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.relation_names import RelationNames
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.lab import PARAMETERS, Lab, new_incarnation
 

@@ -13,7 +13,7 @@ import pytest
 
 from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.dcs.etcd_inspection import inspect_endpoint
+from holdfast.features.monitoring.doctor.etcd_inspection import inspect_endpoint
 from holdfast.features.monitoring.doctor.host import is_on_dm_crypt
 from holdfast.features.monitoring.doctor.listeners import TlsFiles, probe_listener
 from holdfast.features.monitoring.doctor.types import TlsState

@@ -8,15 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.core.model.capture import (
-    CaptureFileKind,
-    CaptureManifest,
-    CaptureState,
-    CaptureTrigger,
-    OmissionReason,
-    OmittedItem,
-    file_from_json,
-)
+from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.cluster_state import EpochPhase, Region
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.node_report import HealthState, ReplicaReport
@@ -35,6 +27,14 @@ from holdfast.features.incident.capture.rules import (
     is_needed_by_cluster,
     plan_capture,
     select_expired,
+)
+from holdfast.features.incident.capture.types import (
+    CaptureFileKind,
+    CaptureManifest,
+    CaptureState,
+    OmissionReason,
+    OmittedItem,
+    file_from_json,
 )
 from tests.support.ha.builders import N1, N2, N3, make_health, make_state, observation, peer, primary
 

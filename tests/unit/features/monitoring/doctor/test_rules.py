@@ -7,12 +7,19 @@ from typing import Any
 
 import pytest
 
-from holdfast.core.model.etcd_facts import EtcdFacts, EtcdMember
+from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.host_facts import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.features.monitoring.doctor.rules import run_checks
-from holdfast.features.monitoring.doctor.types import AgentFacts, ClusterFacts, ListenerFacts, ProxyFacts, TlsState
+from holdfast.features.monitoring.doctor.types import (
+    AgentFacts,
+    ClusterFacts,
+    EtcdFacts,
+    ListenerFacts,
+    ProxyFacts,
+    TlsState,
+)
 
 DAY_S, GIB = 86_400, 2**30
 DISK = DiskFacts("/data", 50 * GIB, 100 * GIB, 50_000, 100_000, True)

@@ -16,9 +16,9 @@ from hashlib import blake2b
 from pathlib import Path
 from urllib.parse import quote
 
-from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransaction, LostTransactionReport, SalvageResult
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult
 from holdfast.features.incident.lost.files import PartWriter
-from holdfast.features.incident.lost.types import RowChange, SalvagedTransaction, TableDefinition
+from holdfast.features.incident.lost.types import CHANGES_FILE, RowChange, SalvagedTransaction, TableDefinition
 from holdfast.system.storage.encryption import Encryptor
 
 PART_BYTES = 1024 * 1024

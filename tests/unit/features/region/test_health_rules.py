@@ -20,10 +20,10 @@ from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.monitoring.response.rules import ClusterFacts, NodeFacts, find_problems
 from holdfast.features.monitoring.response.types import NodeEvidence
+from holdfast.features.region.health_rules import RegionSample, RegionTracker, describe_role
 from holdfast.ha.failover_forecast import ClusterSnapshot, build_forecast
 from holdfast.ha.observation import Observation
 from holdfast.ha.outage_diagnosis import find_cluster_blocker
-from holdfast.ha.region_health import RegionSample, RegionTracker, describe_role
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, report, standby
 from tests.support.ha.components import is_healthy
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.core.model.etcd_facts import EtcdFacts
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
 from holdfast.dcs.etcd_users import READER
+from holdfast.features.monitoring.doctor.types import EtcdFacts
 
 _FAILURES = (HoldfastError, EtcdRejectedError)
 

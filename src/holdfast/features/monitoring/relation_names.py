@@ -8,13 +8,17 @@ from collections.abc import Iterable
 from contextlib import aclosing, suppress
 from typing import Final
 
-from holdfast.core.config.timeouts import RELATION_NAMES_TIMEOUT_MS, RELATION_NAMES_TTL_S
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
 from holdfast.postgres.schema import NO_LOCK_WAIT
+
+RELATION_NAMES_TIMEOUT_MS = 500
+"""Time for looking up the tables of lock waits. It is short, because the catalog itself may be locked."""
+RELATION_NAMES_TTL_S = 60.0
+"""Time for which those names are reused, so that a lasting lock queue causes few logins."""
 
 RelationId = tuple[str, int]
 """The name of a database, and the OID of a relation in it."""
