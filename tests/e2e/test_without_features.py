@@ -72,7 +72,7 @@ def has_run_copy(core: Path, pid: int) -> bool:
 
 async def run(core: Path, cluster: LocalCluster, *arguments: str) -> tuple[int | None, str]:
     """Run a command of the copy, and return its exit status and its output."""
-    command = (sys.executable, "-m", "holdfast.cli", *arguments, "--config", cluster.layout.client_config)
+    command = (sys.executable, "-m", "holdfast.cli", *arguments, "--config", str(cluster.layout.client_config))
     environment = {**os.environ, "PYTHONPATH": str(core)}
     process = await asyncio.create_subprocess_exec(
         *command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT

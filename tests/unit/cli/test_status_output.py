@@ -220,3 +220,10 @@ def test_status_fits_the_terminal_except_for_what_is_copied(
     monkeypatch.delenv("COLUMNS")
     _show(status, report, as_json=False)
     assert finding.message in capsys.readouterr().out
+
+
+def test_values_of_features_are_top_level_keys_and_have_their_lines() -> None:
+    status = replace(STATUS, feature_values={"backups": None, "last_canary": "work_mem passed"})
+    assert "last canary: work_mem passed" in render(status)
+    assert status.to_dict().items() >= {"backups": None, "last_canary": "work_mem passed"}.items()
+    assert "feature_values" not in status.to_dict()
