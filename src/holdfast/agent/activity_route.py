@@ -12,13 +12,16 @@ from aiohttp import web
 
 from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import THROTTLE_REPORT_TTL_S
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, StoredStateError
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.postgres.instance import Instance
 from holdfast.system.cgroups import count_cpus
 from holdfast.system.priority import prioritize_sampler
 from holdfast.system.procfs import read_process_state
+
+THROTTLE_REPORT_TTL_S = 3.0
+"""Time for which an agent passes a proxy's throttling report on to the other proxies."""
+
 
 IO_LOAD: Final = 0.25
 """Load of a process that waits for a data file. Storage is assumed to serve four requests at a time for each CPU."""

@@ -11,7 +11,7 @@ import psutil
 import structlog
 
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
-from holdfast.core.config.timeouts import DCS_MEMBER_CHECK_INTERVAL_S, HUNG_PROCESS_S
+from holdfast.core.config.timeouts import HUNG_PROCESS_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.interface import Dcs
@@ -21,6 +21,8 @@ from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
+
+DCS_MEMBER_CHECK_INTERVAL_S = 10.0
 
 
 class DcsMemberWatchdog:

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import LOST_PROXY_CHECK_INTERVAL_S, LOST_PROXY_S
+from holdfast.core.config.timeouts import LOST_PROXY_S
 from holdfast.core.model.backend_waits import BackendWait, classify_wait
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends, derive_process_id
@@ -26,6 +26,9 @@ from holdfast.postgres.session import SuperuserSession
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
+
+LOST_PROXY_CHECK_INTERVAL_S = 2.0
+
 
 _BACKENDS_QUERY: Final = """
 SELECT pid, concat(backend_start, query_start), concat(wait_event_type), concat(wait_event),

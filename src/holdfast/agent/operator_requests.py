@@ -21,12 +21,7 @@ from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.removed_settings import describe_removed_settings, drop_removed_settings
-from holdfast.core.config.timeouts import (
-    REGION_ARCHIVE_TIMEOUT_MS,
-    REGION_CANDIDATE_TIMEOUT_MS,
-    DrainTimeouts,
-    Timeouts,
-)
+from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS, DrainTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -68,6 +63,10 @@ from holdfast.ha.switchover import (
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.waiting import Wait
+
+REGION_CANDIDATE_TIMEOUT_MS = 20_000
+"""Time for which an agent lets the node to promote catch up with the relay. It is below the request's timeout."""
+
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"
 CONCURRENT_CHANGE_MESSAGE = "the cluster state changed during the request: check `holdfast status` and try again"

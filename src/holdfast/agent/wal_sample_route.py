@@ -13,7 +13,7 @@ from typing import Final
 from aiohttp import WSCloseCode, web
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S, WAL_SAMPLE_PAUSE_MS
+from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.wal_sample import WAL_SAMPLE_PATH, AgentWalSample, WalSample
 from holdfast.postgres import quorum_lsn
@@ -21,6 +21,10 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
+
+WAL_SAMPLE_PAUSE_MS = 10
+"""Pause between an agent's queries for the proxies' WAL positions, which would otherwise keep it busy."""
+
 
 _QUERY: Final = """
 SELECT CASE WHEN NOT standby THEN pg_walfile_name(pg_current_wal_flush_lsn()) END,

@@ -14,12 +14,17 @@ from aiohttp import WSMsgType, web
 
 from holdfast.api.agent_client import CHUNK_BYTES, READ_ONLY_WORKER_PATH, WORKER_PATH
 from holdfast.api.service import ServiceRoute, WorkerEnvironment, build_error_response
-from holdfast.core.config.timeouts import WORKER_CLEANUP_TIMEOUT_S, WORKER_KEEPALIVE_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.system.priority import Subgroup, apply_priority
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
+
+WORKER_KEEPALIVE_S = 5.0
+"""Interval at which an agent signals a command whose worker has no output."""
+WORKER_CLEANUP_TIMEOUT_S = 30.0
+"""Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
+
 
 MAX_WORKERS: Final = 8
 MAX_READ_ONLY_WORKERS: Final = 4

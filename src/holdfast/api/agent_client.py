@@ -14,13 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from pydantic import TypeAdapter
 
-from holdfast.core.config.timeouts import (
-    COMMAND_REQUEST_TIMEOUT_S,
-    COMMAND_RETRY_TIMEOUT_S,
-    PROXY_STATUS_TIMEOUT_MS,
-    STREAM_IDLE_TIMEOUT_S,
-    Timeouts,
-)
+from holdfast.core.config.timeouts import COMMAND_REQUEST_TIMEOUT_S, Timeouts
 from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.errors import (
@@ -41,6 +35,13 @@ from holdfast.system.waiting import Wait, WaitCondition
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession, ClientWebSocketResponse
+
+PROXY_STATUS_TIMEOUT_MS = 5000
+COMMAND_RETRY_TIMEOUT_S = 60.0
+"""Time for which a long command repeats a request that times out."""
+STREAM_IDLE_TIMEOUT_S = 60.0
+"""Time for which a command waits for the next data of a worker or a download."""
+
 
 T = TypeVar("T")
 

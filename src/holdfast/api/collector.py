@@ -21,11 +21,7 @@ import structlog
 
 from holdfast.api.client import ClusterClient
 from holdfast.core.config.settings import ClientSettings, NodeSettings, WitnessSettings
-from holdfast.core.config.timeouts import (
-    COLLECTOR_IDLE_S,
-    COLLECTOR_SECTION_TIMEOUT_S,
-    STATUS_WAIT_S,
-)
+from holdfast.core.config.timeouts import COLLECTOR_SECTION_TIMEOUT_S, STATUS_WAIT_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.system.logging_setup import configure_quiet_logs
@@ -35,6 +31,10 @@ from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
+
+COLLECTOR_IDLE_S = 90.0
+"""Time without a result after which a collector is ended. A console in a background tab polls once a minute."""
+
 
 MAX_RESULT_BYTES: Final = 8 * 1024**2
 

@@ -8,10 +8,13 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from holdfast.api.agent_client import AgentClient
-from holdfast.core.config.timeouts import INVENTORY_REQUEST_TIMEOUT_MS
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.inventory import Inventory
 from holdfast.core.model.json_record import JsonRecord
+
+INVENTORY_REQUEST_TIMEOUT_MS = 600_000
+"""Time for listing the objects of all databases of a server."""
+
 
 INVENTORY_PATH: Final = "/inventory"
 UNLOGGED_PATH: Final = "/inventory/unlogged"

@@ -19,7 +19,6 @@ from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.cluster.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.core.config.timeouts import STATUS_MAX_DCS_AGE_S
 from holdfast.core.features import import_parts
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.client_errors import ClientErrors
@@ -55,6 +54,9 @@ from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_bl
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
 from holdfast.ha.sync_standbys import parse_effective_quorum
+
+STATUS_MAX_DCS_AGE_S = 0.5
+"""Time for which the status may wait for an agent or proxy without reading etcd again afterwards."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,12 +13,15 @@ from typing import Any, Final
 
 import psycopg
 
-from holdfast.core.config.timeouts import INVENTORY_TIMEOUT_S
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.inventory import DatabaseInventory, Inventory, Tablespace
 from holdfast.core.model.quoting import format_name
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.session import APPLICATION_NAME, DATABASE, format_error
+
+INVENTORY_TIMEOUT_S = 60
+"""Time for connecting to one database and listing its objects."""
+
 
 Fetch = Callable[[str], Awaitable[list[tuple[Any, ...]]]]
 """A function that returns the rows of a query, with only ``pg_catalog`` and ``pg_temp`` in the search path."""

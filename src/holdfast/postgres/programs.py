@@ -15,7 +15,6 @@ from typing import Any
 
 import structlog
 
-from holdfast.core.config.timeouts import PROGRAM_IDLE_TIMEOUT_S
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.environment import build_environment
@@ -27,6 +26,10 @@ from holdfast.system.progress import ProgramActivity
 from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
+
+PROGRAM_IDLE_TIMEOUT_S = 60.0
+"""Time without any work after which a program such as pg_rewind is stopped; doubled for its next run."""
+
 _MAX_STDERR_LINES = 400
 _SEPARATOR = re.compile(rb"[\r\n]")
 _MAX_IDLE_FACTOR = 64

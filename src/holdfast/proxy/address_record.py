@@ -8,17 +8,20 @@ from dataclasses import replace
 
 from holdfast import __version__
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.config.timeouts import (
-    BALANCED_PROXY_RECORD_LEASE_S,
-    PROXY_CLIENT_COUNT_INTERVAL_S,
-    PROXY_RECORD_LEASE_S,
-)
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.system import pacing, schedule
+
+PROXY_CLIENT_COUNT_INTERVAL_S = 1
+"""Interval at which a proxy compares the number of its clients with the one that it has published."""
+PROXY_RECORD_LEASE_S = 600
+"""Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+BALANCED_PROXY_RECORD_LEASE_S = 30
+"""The same for a proxy behind a load balancer, whose replacement has another address."""
+
 
 _CLIENT_COUNT_TOLERANCE_RATIO = 0.05
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import aiohttp
 import structlog
 
-from holdfast.core.config.timeouts import BACKEND_REPORT_DELAY_S, BACKEND_REPORT_INTERVAL_S, LOST_PROXY_S
+from holdfast.core.config.timeouts import LOST_PROXY_S
 from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends
 from holdfast.proxy.pool.server_connection import open_backends
@@ -20,6 +20,11 @@ from holdfast.system import pacing, schedule
 from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
+
+BACKEND_REPORT_DELAY_S = 0.5
+"""Time within which a proxy reports a new server connection to that server's agent."""
+BACKEND_REPORT_INTERVAL_S = 10.0
+"""Time after which it repeats an unchanged report, as a sign of life."""
 
 
 @dataclass(slots=True)

@@ -16,13 +16,20 @@ from typing import Final
 import structlog
 
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.config.timeouts import DETACHED_PROXY_EXIT_S, NEXT_PROXY_START_S, RESTART_SIGNAL_DELAY_S
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.proxy.predecessors import TAKEOVER_REQUEST, serve_successors
 from holdfast.system import overlap, systemd
 
 log = structlog.get_logger(__name__)
+
+RESTART_SIGNAL_DELAY_S = 1.0
+"""Time after SIGTERM for which a proxy under systemd keeps serving, because the signal for a restart may follow."""
+NEXT_PROXY_START_S = 30.0
+"""Time for which a restarted proxy keeps serving while the next process starts."""
+DETACHED_PROXY_EXIT_S = 60.0
+"""Time after ``proxy.shutdown_timeout_s`` at which the kernel ends a proxy process that a restart has replaced."""
+
 
 _get_addresses: Final = attrgetter("bound_addresses", "virtual_ip_address", "write_port", "read_port", "api_port")
 

@@ -27,12 +27,7 @@ from urllib.parse import parse_qsl
 import structlog
 from aiohttp import web
 
-from holdfast.core.config.timeouts import (
-    HTTP_ACCEPT_RETRY_S,
-    HTTP_ANONYMOUS_TIMEOUT_S,
-    HTTP_DEFER_ACCEPT_S,
-    HTTP_KEEPALIVE_S,
-)
+from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S
 from holdfast.core.model.api_version import API_PREFIX, VERSION_HEADERS, list_served_paths
 from holdfast.core.model.requester import EPOCH_HEADER, USER_HEADER
 from holdfast.system.log_limit import LogRateLimiter
@@ -40,6 +35,14 @@ from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnect
 from holdfast.system.tls_socket import TlsSocket
 
 log = structlog.get_logger(__name__)
+
+HTTP_ANONYMOUS_TIMEOUT_S = 5.0
+"""Lifetime of an HTTP connection without a token, from accept to the end of the response."""
+HTTP_DEFER_ACCEPT_S = 1
+"""Time for which the kernel holds back a silent HTTP connection, so that an ordinary request is complete at accept."""
+HTTP_ACCEPT_RETRY_S = 0.05
+"""Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
+
 
 MAX_HEAD_BYTES: Final = 16 * 1024
 """Size of the request line and the headers together."""

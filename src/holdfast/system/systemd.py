@@ -11,10 +11,13 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.core.config.timeouts import HUNG_PROCESS_CHECK_INTERVAL_S, HUNG_PROCESS_S
+from holdfast.core.config.timeouts import HUNG_PROCESS_S
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
+
+HUNG_PROCESS_CHECK_INTERVAL_S = 2.0
+
 
 PROTOCOL_VARIABLES = frozenset(
     {"NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"}

@@ -12,10 +12,13 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.config.timeouts import VIP_STATE_MAX_AGE_S
 from holdfast.core.model.proxy_status import VirtualAddressStatus
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.system.files import write_atomically
+
+VIP_STATE_MAX_AGE_S = 30.0
+"""Time without a check of the virtual address after which the proxy reports its service as hung."""
+
 
 CONFIG_FILE: Final = Path("/etc/holdfast-vip/vip.toml")
 RUNTIME_DIR: Final = Path("/run/holdfast-vip")

@@ -12,9 +12,9 @@ from unittest.mock import AsyncMock
 import psutil
 import pytest
 
-from holdfast.agent.wal_sample_route import WalSampleService
+from holdfast.agent.wal_sample_route import WAL_SAMPLE_PAUSE_MS, WalSampleService
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.timeouts import WAL_SAMPLE_PAUSE_MS, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.core.model.wal_sample import WAL_SAMPLE_PATH
 from holdfast.postgres.session import SuperuserSession

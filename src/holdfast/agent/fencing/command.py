@@ -10,7 +10,6 @@ from dataclasses import dataclass
 import structlog
 
 from holdfast.core.config.settings import FencingSettings
-from holdfast.core.config.timeouts import MAX_FENCING_RETRY_DELAY_MS
 from holdfast.core.model.cluster_state import ClusterState, DeposedLeader
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
@@ -24,6 +23,9 @@ from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import CommandResult, run_command
 
 log = structlog.get_logger(__name__)
+
+MAX_FENCING_RETRY_DELAY_MS = 300_000
+"""Longest pause between runs of a failing `fencing.command`. It leaves a host time to boot after a reset."""
 
 
 @dataclass(slots=True)

@@ -19,7 +19,6 @@ from holdfast.api.monitoring.error_budget import (
     sum_counts,
 )
 from holdfast.core.config.policy import MAX_OBJECTIVE_WINDOW_DAYS, Policy
-from holdfast.core.config.timeouts import BUDGET_IDLE_SAVE_INTERVAL_S, BUDGET_SAVE_INTERVAL_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.proxy_status import BudgetStatus
@@ -27,6 +26,11 @@ from holdfast.dcs.interface import Dcs
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
+
+BUDGET_SAVE_INTERVAL_S = 60
+"""Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
+BUDGET_IDLE_SAVE_INTERVAL_S = 600
+
 
 MAX_PRUNED_RECORDS: Final = 3
 """Deletions per new record. The ledger still shrinks, but a proxy whose clock is far ahead cannot erase it."""

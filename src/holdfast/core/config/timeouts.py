@@ -12,112 +12,30 @@ from holdfast.core.config.removed_settings import drop_removed_settings
 
 MAX_LEASE_MS = 120_000
 
-HTTP_KEEPALIVE_INTERVAL_S = 10
-"""Silence after which the kernel probes a connection to an agent or proxy. The kernel there answers."""
-PROGRAM_IDLE_TIMEOUT_S = 60.0
-"""Time without any work after which a program such as pg_rewind is stopped; doubled for its next run."""
-MAX_FENCING_RETRY_DELAY_MS = 300_000
-"""Longest pause between runs of a failing `fencing.command`. It leaves a host time to boot after a reset."""
 COMMAND_REQUEST_TIMEOUT_S = 2.0
 """Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
 STATUS_WAIT_S = 15.0
 """Time after which a view of the status no longer extends the timeout of a request to a live agent or proxy."""
-STATUS_MAX_DCS_AGE_S = 0.5
-"""Time for which the status may wait for an agent or proxy without reading etcd again afterwards."""
 COMMAND_DCS_TIMEOUT_MS = 10_000
 """Timeout of a request to etcd without which a command fails."""
-PROXY_STATUS_TIMEOUT_MS = 5000
-COMMAND_RETRY_TIMEOUT_S = 60.0
-"""Time for which a long command repeats a request that times out."""
-THROTTLE_REPORT_TTL_S = 3.0
-"""Time for which an agent passes a proxy's throttling report on to the other proxies."""
-HTTP_ANONYMOUS_TIMEOUT_S = 5.0
-"""Lifetime of an HTTP connection without a token, from accept to the end of the response."""
-HTTP_DEFER_ACCEPT_S = 1
-"""Time for which the kernel holds back a silent HTTP connection, so that an ordinary request is complete at accept."""
 HTTP_KEEPALIVE_S = 75.0
 """Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
-HTTP_ACCEPT_RETRY_S = 0.05
-"""Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
-PROXY_CLIENT_COUNT_INTERVAL_S = 1
-"""Interval at which a proxy compares the number of its clients with the one that it has published."""
 CLIENT_PORT_TIMEOUT_S = 4.0
 """Time in which a host's kernel must accept a connection to a proxy. It allows for two retransmissions."""
 REUSE_IDLE_S = 1.0
 """Time for which session pooling keeps a connection without a client. DROP DATABASE waits 5 s for other backends."""
-REUSE_SESSION_S = 5.0
-"""Duration of a session beyond which its login was too small a part of its cost to reuse its connection."""
-REUSE_PAUSE_S = 10.0
-"""Shortest time between two reads of a catalog for reuse."""
-REUSE_UNSUITABLE_S = 300.0
-"""Longest time after which a database whose connections could not be reused is examined again."""
-BACKEND_REPORT_DELAY_S = 0.5
-"""Time within which a proxy reports a new server connection to that server's agent."""
-BACKEND_REPORT_INTERVAL_S = 10.0
-"""Time after which it repeats an unchanged report, as a sign of life."""
 LOST_PROXY_S = 40.0
 """Time without a read lease, a report or a new statement after which a proxy's sessions are ended."""
-LOST_PROXY_CHECK_INTERVAL_S = 2.0
 HUNG_PROCESS_S = 60
 """Time for which an event loop may stall, or an etcd member not respond, before the process is restarted."""
-HUNG_PROCESS_CHECK_INTERVAL_S = 2.0
-DCS_MEMBER_CHECK_INTERVAL_S = 10.0
-PROXY_RECORD_LEASE_S = 600
-"""Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
-BALANCED_PROXY_RECORD_LEASE_S = 30
-"""The same for a proxy behind a load balancer, whose replacement has another address."""
-SERVER_KEEPALIVE_IDLE_S = 5
-"""Idle time after which a server sends a keepalive to a proxy."""
-SERVER_KEEPALIVE_COUNT = 10
-"""Unanswered keepalives, one per second, that end the session. A running proxy has abandoned the connection by then."""
-WAL_SAMPLE_PAUSE_MS = 10
-"""Pause between an agent's queries for the proxies' WAL positions, which would otherwise keep it busy."""
 QUORUM_WAIT_MS = 500
 """Time after which an agent answers a request for the quorum LSN although the quorum is still behind."""
-WORKER_KEEPALIVE_S = 5.0
-"""Interval at which an agent signals a command whose worker has no output."""
-WORKER_CLEANUP_TIMEOUT_S = 30.0
-"""Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
 COLLECTOR_SECTION_TIMEOUT_S = 60.0
 """Longer than a collector's waits for any one hung source, so that the data of the others is not discarded."""
-COLLECTOR_IDLE_S = 90.0
-"""Time without a result after which a collector is ended. A console in a background tab polls once a minute."""
-BUDGET_SAVE_INTERVAL_S = 60
-"""Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
-BUDGET_IDLE_SAVE_INTERVAL_S = 600
-
-INVENTORY_TIMEOUT_S = 60
-"""Time for connecting to one database and listing its objects."""
-INVENTORY_REQUEST_TIMEOUT_MS = 600_000
-"""The same for all databases of a server."""
-STREAM_IDLE_TIMEOUT_S = 60.0
-"""Time for which a command waits for the next data of a worker or a download."""
-RESTART_SIGNAL_DELAY_S = 1.0
-"""Time after SIGTERM for which a proxy under systemd keeps serving, because the signal for a restart may follow."""
-NEXT_PROXY_START_S = 30.0
-"""Time for which a restarted proxy keeps serving while the next process starts."""
-DETACHED_PROXY_EXIT_S = 60.0
-"""Time after ``proxy.shutdown_timeout_s`` at which the kernel ends a proxy process that a restart has replaced."""
-FINAL_ERROR_DELAY_S = 1.0
-"""Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
-
-MIN_CREDENTIALS_PAUSE_S = 2.0
-MAX_CREDENTIALS_PAUSE_S = 300.0
-"""Bounds of the doubling pause after a server has refused a session's LDAP password; attempts can lock the account."""
-
-CLIENT_STALENESS_MAX_S = 300
-"""Greatest age of a stale result that a query can accept without an entry in the policy."""
-
-ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
-"""Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 CANARY_PERIOD_MS = 1000
 """Length of the periods in which the canary and the unchanged standbys are compared."""
 REGION_ARCHIVE_TIMEOUT_MS = 30_000
 """Time without progress for which a relay replays the archive before a promotion. A dead stream takes 5 s to end."""
-REGION_CANDIDATE_TIMEOUT_MS = 20_000
-"""Time for which an agent lets the node to promote catch up with the relay. It is below the request's timeout."""
-VIP_STATE_MAX_AGE_S = 30.0
-"""Time without a check of the virtual address after which the proxy reports its service as hung."""
 
 
 @add_fields(lambda feature: feature.timeouts)

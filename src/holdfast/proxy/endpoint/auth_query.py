@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol
 import structlog
 
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.config.timeouts import ABANDONED_AUTH_QUERY_TIMEOUT_S, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.role_lookup import RoleLookup
@@ -41,6 +41,10 @@ from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
+
+ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
+"""Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
+
 
 Rows = list[list[bytes | None]]
 

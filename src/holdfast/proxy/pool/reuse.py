@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from holdfast.core.config.timeouts import REUSE_IDLE_S, REUSE_PAUSE_S, REUSE_SESSION_S, REUSE_UNSUITABLE_S
+from holdfast.core.config.timeouts import REUSE_IDLE_S
 from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.proxy.pool.pool import PoolLimits, PoolRules
@@ -25,6 +25,14 @@ from holdfast.proxy.protocol.state_base import BackendState
 from holdfast.proxy.routing.router import ServerTarget
 
 log = structlog.get_logger(__name__)
+
+REUSE_SESSION_S = 5.0
+"""Duration of a session beyond which its login was too small a part of its cost to reuse its connection."""
+REUSE_PAUSE_S = 10.0
+"""Shortest time between two reads of a catalog for reuse."""
+REUSE_UNSUITABLE_S = 300.0
+"""Longest time after which a database whose connections could not be reused is examined again."""
+
 
 SHORT_SESSIONS_MIN: Final = 10
 """Number of equal short sessions, without a pause between them, with which reuse begins."""

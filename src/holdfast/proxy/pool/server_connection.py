@@ -16,7 +16,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, Protocol, cast
 
-from holdfast.core.config.timeouts import SERVER_KEEPALIVE_COUNT, SERVER_KEEPALIVE_IDLE_S, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import ProxyContactResult
@@ -44,6 +44,12 @@ from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.system.waiting import Wait, WaitCondition
+
+SERVER_KEEPALIVE_IDLE_S = 5
+"""Idle time after which a server sends a keepalive to a proxy."""
+SERVER_KEEPALIVE_COUNT = 10
+"""Unanswered keepalives, one per second, that end the session. A running proxy has abandoned the connection by then."""
+
 
 _COMMIT_SETTINGS: Final = ("client_min_messages", "log_min_messages", "lc_messages", "synchronous_commit")
 _SHOWN_SETTINGS: Final = (*_COMMIT_SETTINGS, "default_transaction_isolation")

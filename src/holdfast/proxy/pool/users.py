@@ -17,7 +17,6 @@ from weakref import WeakValueDictionary
 import structlog
 
 from holdfast.core.config.settings import ListenerSettings
-from holdfast.core.config.timeouts import MAX_CREDENTIALS_PAUSE_S, MIN_CREDENTIALS_PAUSE_S
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.role_lookup import HbaRule, RoleAccess
 from holdfast.core.pgwire.md5 import is_md5_secret
@@ -26,6 +25,11 @@ from holdfast.core.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, deriv
 from holdfast.proxy.net.limits import CACHED_USERS_MAX, KEYS_PER_CACHED_USER_MAX
 
 log = structlog.get_logger(__name__)
+
+MIN_CREDENTIALS_PAUSE_S = 2.0
+MAX_CREDENTIALS_PAUSE_S = 300.0
+"""Bounds of the doubling pause after a server has refused a session's LDAP password; attempts can lock the account."""
+
 
 _LINE = re.compile(r'\A(?P<user>"(?:[^"]|"")+"|[^\s"]+)\s+(?P<secret>"(?:[^"]|"")*"|\S.*)\Z')
 _SALT_BYTES = 16

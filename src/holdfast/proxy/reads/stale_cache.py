@@ -8,7 +8,6 @@ from collections.abc import Hashable
 from typing import Final
 
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.timeouts import CLIENT_STALENESS_MAX_S
 from holdfast.core.model.proxy_status import StaleCacheStatus
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.core.sql.readonly import is_read_only
@@ -16,6 +15,10 @@ from holdfast.core.sql.sqlcommenter import strip_tags
 from holdfast.proxy.admission.result_lru import ResultCache
 from holdfast.proxy.protocol.stale_result_options import build_stale_notice, parse_max_staleness
 from holdfast.proxy.routing.route_cache import OptionalFeature
+
+CLIENT_STALENESS_MAX_S = 300
+"""Greatest age of a stale result that a query can accept without an entry in the policy."""
+
 
 _MIB: Final = 1024 * 1024
 _SINGLE_RESULT: Final = re.compile(rb"1?2?T?D*CZ")

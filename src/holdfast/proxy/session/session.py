@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 import structlog
 
 from holdfast.core.config.policy import ReadRoute
-from holdfast.core.config.timeouts import FINAL_ERROR_DELAY_S
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.pgwire import messages as m
@@ -101,6 +100,10 @@ from holdfast.proxy.session.throttling import DEADLOCK_ERROR, SessionThrottling,
 from holdfast.proxy.session.transaction_replay import TransactionReplay
 
 log = structlog.get_logger(__name__)
+
+FINAL_ERROR_DELAY_S = 1.0
+"""Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
+
 
 _WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
 """A larger response from a standby is streamed, after which the primary can no longer answer instead."""

@@ -10,8 +10,10 @@ import aiohttp
 from aiohttp.connector import Connection
 
 from holdfast.core.config.settings import TlsSettings
-from holdfast.core.config.timeouts import HTTP_KEEPALIVE_INTERVAL_S
 from holdfast.system.security.tls import PROXY_NAME, get_client_context
+
+HTTP_KEEPALIVE_INTERVAL_S = 10
+"""Silence after which the kernel probes a connection to an agent or proxy. The kernel there answers."""
 
 
 class _KeepaliveConnector(aiohttp.TCPConnector):
