@@ -13,7 +13,7 @@ from holdfast.core.model.capture import CaptureTrigger
 from holdfast.features.incident.analysis import build_incidents
 from holdfast.features.incident.capture.operations import read_captures
 from holdfast.features.incident.capture.repository import FILES_DIR, verify_capture
-from holdfast.features.incident.capture.types import CaptureFileKind, CaptureState
+from holdfast.features.incident.manifest import CaptureFileKind, CaptureState
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (

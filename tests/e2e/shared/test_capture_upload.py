@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.api.requests import send_request
 from holdfast.features.incident.capture.operations import read_captures
-from holdfast.features.incident.capture.types import CaptureManifest
+from holdfast.features.incident.manifest import CaptureManifest
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.agent.object_storage import KEY, FakeStorage, storage
 from tests.support.e2e.fixtures import children_named, connect, wait_for_events, wait_until_healthy

@@ -14,8 +14,8 @@ from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture import service as capture
 from holdfast.features.incident.capture.operations import download_and_decrypt
-from holdfast.features.incident.capture.types import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState
 from holdfast.features.incident.lost import service as lost
+from holdfast.features.incident.manifest import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState
 from tests.support.agent.routes import NODE, serve_routes
 
 

@@ -18,7 +18,7 @@ from holdfast.core.model.node_health import ActivityStats, HostResources
 from holdfast.core.model.region import REGION_APPLICATION_NAME
 from holdfast.core.model.repair import LoginError
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
-from holdfast.features.incident.capture.types import CaptureRequest
+from holdfast.features.incident.manifest import CaptureRequest
 from holdfast_lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast_lab.sim.postgres import SimulatedCommitResult, SimulatedPostgres
 from holdfast_lab.sim.standby_names import BARRIER, quorum_to_names

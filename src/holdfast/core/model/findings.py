@@ -22,7 +22,9 @@ LOW_MEMORY_PERCENT = 5.0
 """Available memory, as a percentage of the total, below which a host counts as out of memory."""
 
 # Read on import, so that no process reads the disk when it reports a finding. The parts must not import this module.
-_GROUPS: Final = [group for part in (finding_codes, *import_parts("finding_codes")) for group in part.GROUPS]
+_GROUPS: Final[list[CodeGroup]] = [
+    group for part in (finding_codes, *import_parts("finding_codes")) for group in part.GROUPS
+]
 CODES: Final = {code: group for group in sorted(_GROUPS, key=lambda group: group.rank) for code in group.codes.split()}
 """The codes of the core and of all features, in the order of their ranks."""
 _RANKS: Final = {code: rank for rank, code in enumerate(CODES)}

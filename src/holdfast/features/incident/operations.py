@@ -20,7 +20,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.features.incident.analysis import Incident, build_incidents
 from holdfast.features.incident.capture.repository import FILES_DIR, decrypt_capture, verify_capture
-from holdfast.features.incident.capture.types import CaptureManifest
+from holdfast.features.incident.manifest import CaptureManifest
 from holdfast.features.incident.settings import IncidentPolicy
 from holdfast.features.incident.slo_impact import ServiceObjectives
 from holdfast.features.incident.types import ReportSection

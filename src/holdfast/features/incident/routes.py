@@ -7,7 +7,7 @@ from typing import Final
 from holdfast.api.openapi import Operation, describe_download
 from holdfast.api.service import Route
 from holdfast.core.model.lost_transactions import LostTransactionReport
-from holdfast.features.incident.capture.types import CaptureManifest
+from holdfast.features.incident.manifest import CaptureManifest
 
 LIST_LOST_REPORTS: Final = Route(
     "GET", "/lost", Operation("List the node's reports of lost transactions.", response=list[LostTransactionReport])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.features.incident.analysis import Incident
-from holdfast.features.incident.capture.types import CaptureFileKind, CaptureManifest
+from holdfast.features.incident.manifest import CaptureFileKind, CaptureManifest
 from holdfast.features.incident.outage import OutageBasis
 
 __all__ = ["CaptureFileKind", "CaptureManifest", "Incident", "OutageBasis", "ReportSection"]

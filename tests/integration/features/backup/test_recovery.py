@@ -25,8 +25,8 @@ from holdfast.features.backup.types import BackupRecord
 from holdfast.features.backup.verification import verify_backup
 from holdfast.features.incident.capture.inventory import CaptureWalRange
 from holdfast.features.incident.capture.repository import verify_capture
-from holdfast.features.incident.capture.types import CaptureRequest
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker
+from holdfast.features.incident.manifest import CaptureRequest
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.files import change_owner, make_directory
 from holdfast_lab.drill.hosts import probes

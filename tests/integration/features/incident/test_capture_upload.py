@@ -20,8 +20,8 @@ import pytest
 from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture.repository import FILES_DIR, MANIFEST_FILE, read_capture, verify_capture
-from holdfast.features.incident.capture.types import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
+from holdfast.features.incident.manifest import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.storage.s3 import PART_BYTES, S3Bucket, S3Credentials
 from holdfast_lab.sandbox.prerequisites import find_server_user

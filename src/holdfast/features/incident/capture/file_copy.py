@@ -15,7 +15,7 @@ import psutil
 
 from holdfast.core.model.errors import HoldfastError
 from holdfast.features.incident.capture.rules import CaptureItem
-from holdfast.features.incident.capture.types import CapturedFile, CaptureFileKind, OmissionReason
+from holdfast.features.incident.manifest import CapturedFile, CaptureFileKind, OmissionReason
 from holdfast.postgres.redaction import redact_configuration
 from holdfast.system.file_status import is_directory
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.features.incident.capture.rules import CaptureCandidate
-from holdfast.features.incident.capture.types import CaptureFileKind
+from holdfast.features.incident.manifest import CaptureFileKind
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.wal.timelines import format_segment_name, list_segment_names

@@ -24,13 +24,13 @@ from holdfast.features.incident.capture.diagnostic_snapshot import serialize_sna
 from holdfast.features.incident.capture.file_copy import CaptureCancelledError, CaptureWriteError
 from holdfast.features.incident.capture.inventory import CaptureWalRange
 from holdfast.features.incident.capture.repository import get_captures_dir, prepare_snapshots_dir
-from holdfast.features.incident.capture.types import CaptureManifest, CaptureRequest
 from holdfast.features.incident.capture.worker import (
     CaptureJob,
     CaptureWorker,
     ProgressCallback,
     compute_directory_identity,
 )
+from holdfast.features.incident.manifest import CaptureManifest, CaptureRequest
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance

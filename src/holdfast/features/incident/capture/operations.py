@@ -15,7 +15,7 @@ from holdfast.api.worker import start_worker
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture import repository
 from holdfast.features.incident.capture.file_copy import make_private_directory
-from holdfast.features.incident.capture.types import CaptureManifest
+from holdfast.features.incident.manifest import CaptureManifest
 from holdfast.system.storage.encryption import Decryptor
 
 DownloadProgressCallback = Callable[[int, int], None]

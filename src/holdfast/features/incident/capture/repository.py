@@ -16,7 +16,7 @@ from pathlib import Path
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.features.incident.capture.file_copy import CHUNK_BYTES, make_private_directory
 from holdfast.features.incident.capture.rules import select_expired
-from holdfast.features.incident.capture.types import (
+from holdfast.features.incident.manifest import (
     CAPTURE_FORMAT,
     CapturedFile,
     CaptureManifest,

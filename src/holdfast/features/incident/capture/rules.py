@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.features.incident.capture.types import CaptureFileKind, OmissionReason, OmittedItem
+from holdfast.features.incident.manifest import CaptureFileKind, OmissionReason, OmittedItem
 from holdfast.ha.observation import Observation
 
 KIND_PRIORITY = tuple(CaptureFileKind)

@@ -18,8 +18,8 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError,
 from holdfast.core.model.symptoms import encode_symptoms
 from holdfast.features.incident.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.features.incident.capture.symptoms import detect_symptoms
-from holdfast.features.incident.capture.types import CaptureManifest, CaptureRequest, VolumeSnapshotResult
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
+from holdfast.features.incident.manifest import CaptureManifest, CaptureRequest, VolumeSnapshotResult
 from holdfast.features.incident.settings import CaptureSettings, IncidentPolicy, IncidentTimeoutSettings
 from holdfast.features.incident.timeouts import DIAGNOSTICS_TIMEOUT_MS
 from holdfast.ha.observation import Observation

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.incident.capture import repository
-from holdfast.features.incident.capture.types import CaptureManifest
+from holdfast.features.incident.manifest import CaptureManifest
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.commands import get_operator_environment
 from holdfast.system.storage.s3 import S3Bucket, S3Credentials

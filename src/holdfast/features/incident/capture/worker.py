@@ -22,7 +22,7 @@ import structlog
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.incident.capture import file_copy, repository, rules
 from holdfast.features.incident.capture.inventory import CaptureSource, CaptureWalRange, collect_sources
-from holdfast.features.incident.capture.types import (
+from holdfast.features.incident.manifest import (
     CapturedFile,
     CaptureFileKind,
     CaptureManifest,

@@ -18,7 +18,7 @@ from holdfast.cli.output import ProgressBars, cluster_options, echo, format_time
 from holdfast.core.model.formatting import format_count, format_duration, pluralize
 
 if TYPE_CHECKING:
-    from holdfast.features.incident.capture.types import CaptureManifest
+    from holdfast.features.incident.manifest import CaptureManifest
 
 node_option = click.option("--node", help="Only captures of this node.")
 epoch_option = click.option("--epoch", type=int, help="Only captures of this epoch.")

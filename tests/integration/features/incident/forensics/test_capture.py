@@ -38,14 +38,14 @@ from holdfast.features.incident.capture.repository import (
     verify_capture,
 )
 from holdfast.features.incident.capture.symptoms import detect_symptoms
-from holdfast.features.incident.capture.types import (
+from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker, compute_directory_identity
+from holdfast.features.incident.manifest import (
     CaptureFileKind,
     CaptureManifest,
     CaptureRequest,
     CaptureState,
     OmissionReason,
 )
-from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker, compute_directory_identity
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server

@@ -10,7 +10,7 @@ import pytest
 from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.errors import StoredStateError
 from holdfast.features.incident.capture.repository import MANIFEST_FILE, prune_captures, read_capture
-from holdfast.features.incident.capture.types import CaptureManifest, CaptureState
+from holdfast.features.incident.manifest import CaptureManifest, CaptureState
 
 
 def test_capture_in_previous_format_is_rejected_and_not_pruned(tmp_path: Path) -> None:

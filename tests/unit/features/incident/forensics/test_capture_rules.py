@@ -28,7 +28,7 @@ from holdfast.features.incident.capture.rules import (
     plan_capture,
     select_expired,
 )
-from holdfast.features.incident.capture.types import (
+from holdfast.features.incident.manifest import (
     CaptureFileKind,
     CaptureManifest,
     CaptureState,
