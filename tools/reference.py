@@ -138,7 +138,7 @@ DEVELOPER_OPTIONS = (
     "breaker_failure_threshold", "breaker_open_ms", "backup_start_delay_s", "standby_readmit_delay_ms",
 )  # fmt: skip
 """Parameters of Holdfast's own algorithms. A setting that is in neither table is an advanced setting."""
-FIELD_ORDER = {
+FIELD_ORDER: dict[str, dict[str, tuple[str, ...]]] = {
     "NodeSettings": {"hooks": ("capture", "backup")},
     "Timeouts": {
         "archive_stall_timeout_ms": ("archive_switch_interval_ms", "archive_segment_wait_ms"),
