@@ -468,9 +468,14 @@ class ClusterState(StrictRecord):
     def to_json(self) -> bytes:
         """Serialize the state, omitting the fields that are usually empty when they are."""
         optional = (
-            "failed_candidates", "deposed_leaders", "node_change", "region", "forced_epoch", "may_serve_alone",
+            "failed_candidates",
+            "deposed_leaders",
+            "node_change",
+            "region",
+            "forced_epoch",
+            "may_serve_alone",
             "upgrade",
-        )  # fmt: skip
+        )
         exclude = {name for name in optional if not getattr(self, name)}
         return omit_unused_fields(self, get_adapter(ClusterState).dump_json(self, exclude=exclude))
 
