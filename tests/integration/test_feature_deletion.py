@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import site
 import subprocess
 import sys
 import tomllib
+import venv
 from pathlib import Path
 
 import pytest
 
 from holdfast.features import FEATURES
 from tests.support.project_files import ROOT
+
+pytestmark = pytest.mark.timeout(1200)  # without a cache, the first case checks everything
 
 FEATURES_DIR = Path("src/holdfast/features")
 USED_OUTSIDE_TESTS = {
@@ -50,19 +55,44 @@ def cache_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("name", list_unused_features())
-def test_types_are_correct_without_an_unused_feature(name: str, tmp_path: Path, cache_dir: Path) -> None:
-    copy_sources(tmp_path)
-    tests = [path for top in ("tests", "lab/tests") for path in (tmp_path / top).glob(f"**/features/{name}")]
-    for directory in (tmp_path / FEATURES_DIR / name, *tests):
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return an interpreter with this one's libraries, but without its path to the original, undeleted sources."""
+    path = tmp_path_factory.mktemp("environment")
+    venv.create(path, symlinks=True)
+    (site_packages,) = path.glob("lib/*/site-packages")
+    (site_packages / "libraries.pth").write_text("\n".join(site.getsitepackages()))
+    return path / "bin/python"
+
+
+def delete_feature(root: Path, name: str) -> None:
+    tests = [path for top in ("tests", "lab/tests") for path in (root / top).glob(f"**/features/{name}")]
+    for directory in (root / FEATURES_DIR / name, *tests):
         shutil.rmtree(directory)
-    listing = tmp_path / FEATURES_DIR / "__init__.py"
+    listing = root / FEATURES_DIR / "__init__.py"
     text, count = re.subn(rf'^ +"{name}",\n', "", listing.read_text(), flags=re.MULTILINE)
     assert count == 1
     listing.write_text(text)
 
-    paths = ["src"] if name in USED_OUTSIDE_TESTS else []
-    command = [sys.executable, "-m", "mypy", f"--cache-dir={cache_dir}", *paths]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+def run_mypy(root: Path, python: Path, cache_dir: Path, *paths: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "mypy", f"--cache-dir={cache_dir}", f"--python-executable={python}", *paths]
+    environment = {name: value for name, value in os.environ.items() if name not in ("MYPYPATH", "PYTHONPATH")}
+    return subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("name", list_unused_features())
+def test_types_are_correct_without_an_unused_feature(name: str, tmp_path: Path, python: Path, cache_dir: Path) -> None:
+    copy_sources(tmp_path)
+    delete_feature(tmp_path, name)
+    done = run_mypy(tmp_path, python, cache_dir, *(["src"] if name in USED_OUTSIDE_TESTS else []))
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_remaining_import_of_a_deleted_feature_is_found(tmp_path: Path, python: Path, cache_dir: Path) -> None:
+    name = list_unused_features()[0]
+    copy_sources(tmp_path)
+    delete_feature(tmp_path, name)
+    (tmp_path / "tests/remaining.py").write_text(f"import holdfast.features.{name}\n")
+    done = run_mypy(tmp_path, python, cache_dir, "tests/remaining.py")
+    assert f'module named "holdfast.features.{name}"' in done.stdout
