@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling
 
 QUICK_LIST = Path(__file__).parents[1] / "quick.txt"
-QUICK_PATHS = tuple(line for line in QUICK_LIST.read_text().splitlines() if line and not line.startswith("#"))
+_QUICK_LINES = [line for line in QUICK_LIST.read_text().splitlines() if line and not line.startswith("#")]
+QUICK_PATHS = tuple(line for line in _QUICK_LINES if not line.startswith("!"))
+EXCLUDED_PATHS = tuple(line.removeprefix("!") for line in _QUICK_LINES if line.startswith("!"))
 
 _CLUSTER_TESTS = "tests/e2e/"
 _START_ORDER = (_CLUSTER_TESTS, "tests/lint/", "tests/sim/", "tests/unit/", "")
@@ -41,6 +43,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--full", action="store_true", help="Also run the other integration and end-to-end tests.")
     group.addoption("--all", action="store_true", help="Like --full, with the extended tier and the oldest PostgreSQL.")
     group.addoption("--skip-quick", action="store_true", help="With --full or --all, omit the quick tier.")
+
+
+def _is_quick(path: str) -> bool:
+    return path.startswith(QUICK_PATHS) and not path.startswith(EXCLUDED_PATHS)
 
 
 def _has_paths(config: pytest.Config) -> bool:
@@ -82,7 +88,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return True
     if _has_paths(config) or runs_full_tier(config) or not collection_path.match("test_*.py"):
         return None
-    return not collection_path.relative_to(config.rootpath).as_posix().startswith(QUICK_PATHS) or None
+    return not _is_quick(collection_path.relative_to(config.rootpath).as_posix()) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -91,7 +97,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     def is_selected(item: pytest.Item) -> bool:
         if item.get_closest_marker("extended") or _find_shard(item.nodeid) in older_versions:
             return bool(config.getoption("all"))
-        return not (config.getoption("skip_quick") and item.nodeid.startswith(QUICK_PATHS))
+        return not (config.getoption("skip_quick") and _is_quick(item.nodeid))
 
     config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
     items[:] = sorted(filter(is_selected, items), key=_rank)

@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.project_files import ROOT, relative
-from tests.support.tiers import QUICK_PATHS
+from tests.support.tiers import EXCLUDED_PATHS, QUICK_PATHS
 from tests.unit.test_ci_options import run_pytest
 
 MODULES = {
     "unit/test_a.py": "import pytest\ndef test_unit(): pass\n@pytest.mark.extended\ndef test_marked(): pass",
     "e2e/test_lifecycle.py": "def test_listed(): pass",
     "integration/test_b.py": "def test_unlisted(): pass",
+    "sim/test_mutants.py": "def test_excluded(): pass",
     "extended/test_c.py": "def test_extended(): pass",
 }
 
@@ -23,9 +24,9 @@ MODULES = {
     ("arguments", "expected"),
     [
         ("", {"unit", "listed"}),
-        ("--full", {"unit", "listed", "unlisted"}),
-        ("--full --skip-quick", {"unlisted"}),
-        ("--all --skip-quick", {"unlisted", "marked", "extended"}),
+        ("--full", {"unit", "listed", "unlisted", "excluded"}),
+        ("--full --skip-quick", {"unlisted", "excluded"}),
+        ("--all --skip-quick", {"unlisted", "excluded", "marked", "extended"}),
         ("tests/integration tests/extended", {"unlisted", "extended"}),
     ],
 )
@@ -39,7 +40,7 @@ def test_options_select_their_tiers(tmp_path: Path, arguments: str, expected: se
 
 
 def test_quick_tier_lists_only_existing_paths() -> None:
-    assert [path for path in QUICK_PATHS if not (ROOT / path).exists()] == []
+    assert [path for path in (*QUICK_PATHS, *EXCLUDED_PATHS) if not (ROOT / path).exists()] == []
 
 
 def test_quick_tier_has_integration_tests_of_every_package() -> None:

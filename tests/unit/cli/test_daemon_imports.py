@@ -59,7 +59,9 @@ def test_process_of_the_ha_loop_loads_no_command_and_no_background_service() -> 
     assert OPTIONAL.isdisjoint(loaded)
     assert [name for name in loaded if name.startswith("holdfast.cluster.")] == []
     features = {name.removeprefix("holdfast.features.") for name in loaded if name.startswith("holdfast.features.")}
-    assert {name for name in features if {"background", "commands", "operations"} & set(name.split("."))} == set()
+    assert {name for name in features if {"background", "commands"} & set(name.split("."))} == set()
+    # An upgrade in place archives the last WAL of the old version.
+    assert {name for name in features if name.endswith(".operations")} <= {"backup.operations"}
     assert {name for name in features if name.endswith(".service")} <= SERVICES_OF_THE_HA_LOOP
 
 

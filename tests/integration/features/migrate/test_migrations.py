@@ -6,7 +6,6 @@ import asyncio
 import itertools
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from unittest import mock
 
 import psycopg
@@ -16,6 +15,7 @@ from holdfast.api.procedure.runner import list_procedures
 from holdfast.features.migrate.session import MigrationSession
 from holdfast.features.migrate.types import Method, MigrationError, MigrationRefusedError, MigrationState
 from tests.support.features.migrate.database import Database, db, scratch, server
+from tests.support.features.migrate.manual import read_sql_blocks
 from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 
 __all__ = ["bin_dir", "db", "scratch", "server", "template"]
@@ -63,7 +63,6 @@ VACUUM FULL item;
 MOVE_COLUMN = (
     "BEGIN; ALTER TABLE item ADD cents int; UPDATE item SET cents = (SELECT n * 100); ALTER TABLE item DROP n; COMMIT"
 )
-MANUAL = (Path(__file__).parents[4] / "docs/admin/migrations.md").read_text()
 COUNT = "UPDATE item SET n = n + 1"
 
 
@@ -90,7 +89,7 @@ async def test_result_is_that_of_psql(db: Database, script: str, method: Method)
 async def test_refused_file_changes_nothing(db: Database) -> None:
     before = db.dump()
     for script, message in {
-        MOVE_COLUMN: "line 2: it would block clients while it reads public.item.*No division.*holdfast: direct",
+        MOVE_COLUMN: "line 2: it would block clients while it reads public.item.*split it so that line 2.*holdfast: direct",
         "BEGIN; ALTER TABLE event ADD c int; CREATE INDEX ON event (c); COMMIT": "event is partitioned",
         "ALTER TABLE item ADD c int DEFAULT 1 REFERENCES parent": "changes the values that foreign key",
         "DO $$ BEGIN CREATE INDEX ON item (n); END $$": "no online form",
@@ -212,10 +211,15 @@ async def test_progress_is_in_no_table_that_a_role_could_edit_or_a_publication_c
 
 async def test_examples_of_the_manual_give_the_result_of_psql(db: Database) -> None:
     db.query(
-        """CREATE TABLE orders (id int PRIMARY KEY, legacy text); INSERT INTO orders VALUES (1);
+        """CREATE TABLE orders (id int PRIMARY KEY, legacy text, customer_id int); INSERT INTO orders VALUES (1, '', 1);
+        CREATE TABLE customers (id int PRIMARY KEY, region text); INSERT INTO customers VALUES (1, 'north');
         CREATE TABLE items (id int PRIMARY KEY, order_id int REFERENCES orders); INSERT INTO items VALUES (1, 1)"""
     )
-    script = "".join(part.partition("```")[0] for part in MANUAL.split("```sql")[1:])
+    blocks = read_sql_blocks("migrations.md")
+    (atomic,) = (block for block in blocks if block.startswith("BEGIN;") and "customers" in block)
+    with pytest.raises(MigrationRefusedError, match="split it so that line 3"):
+        await db.migrate(atomic)
+    script = "".join(block for block in blocks if block != atomic)
     direct = db.copy()
     direct.psql(script)
     assert {step.method for step in (await db.run(script, contract=True)).steps} == set(Method)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from holdfast.core.model.event import Event
@@ -25,6 +23,7 @@ from holdfast.features.incident.playbook import (
     VerificationEvidence,
 )
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
+from tests.support.project_files import ROOT
 
 BEFORE = [CREATED, SERVING]
 PROXY = "proxy 127.0.0.1:6432"
@@ -225,7 +224,7 @@ def test_step_dependencies_are_consistent() -> None:
 
 
 def test_documentation_lists_every_step() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "internals" / "incident-analysis.md").read_text()
+    page = (ROOT / "docs" / "internals" / "incident-analysis.md").read_text()
     for step in STEPS:
         needs, others = (", ".join(letters) or "–" for letters in (step.depends_on, find_concurrent_steps(step.letter)))
         assert f"| {step.letter} {step.name} | {step.description} | {needs} | {others} | {step.proves} |" in page

@@ -52,6 +52,7 @@ from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import format_segment_name
 from tests.integration.postgres.test_rejoin import diverged_pair
 from tests.support.postgres.lab import PASSWORD, Lab, ignore_progress
+from tests.support.project_files import ROOT
 
 pytestmark = pytest.mark.live
 SEGMENT_BYTES = 16 * 1024 * 1024
@@ -317,8 +318,7 @@ CaptureWorker(task_for(Path(sys.argv[1]), Path(sys.argv[2])), Killing(), lambda 
 @pytest.mark.parametrize("checks", [1, 40, 75])
 def test_killed_capture_is_marked_interrupted_and_resumed(stopped: CaptureJob, checks: int) -> None:
     data_dir, base = stopped.layout.data_dir, stopped.captures_dir
-    root = Path(__file__).resolve().parents[4]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(root / "src"), str(root), *sys.path])}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT), *sys.path])}
     command = [sys.executable, "-c", KILLED, str(data_dir), str(base), str(checks)]
     done = subprocess.run(command, env=environment, check=False, timeout=120)
     assert done.returncode == -signal.SIGKILL
