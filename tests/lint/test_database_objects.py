@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import ast
 import re
-from functools import cache
 
 import pytest
 
-from tests.support.project_files import ROOT
+from tests.support.project_files import list_strings
 
-SOURCES = ROOT / "src/holdfast"
 CATALOG_WRITE = re.compile(
     r"\b(UPDATE|(INSERT|MERGE)\s+INTO|DELETE\s+FROM|TRUNCATE(\s+TABLE)?)\s+(ONLY\s+)?\"?pg_(?!temp\.|settings\b)"
     r"|\ballow_system_table_mods\b|\bALTER\s+EXTENSION\s+\S+\s+ADD\b",
@@ -35,18 +32,6 @@ CREATORS = {
     "postgres/subscription_trigger.py": "holdfast apply, and holdfast adopt --from",
 }
 """The sources that may create a permanent object, with the command that asks for it or the object's place."""
-
-
-@cache
-def list_strings() -> list[tuple[str, str]]:
-    """Return the path and the text of each string constant other than a docstring."""
-    strings = []
-    for path in SOURCES.rglob("*.py"):
-        nodes = list(ast.walk(ast.parse(path.read_text())))
-        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        values = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
-        strings += [(str(path.relative_to(SOURCES)), value) for value in values if isinstance(value, str)]
-    return strings
 
 
 @pytest.mark.parametrize(

@@ -2,37 +2,25 @@
 
 from __future__ import annotations
 
-import ast
 import re
-from functools import cache
 
 from holdfast.cli.manual import read_page
 from holdfast.core.model.findings import CODES, Finding, Severity
 from holdfast.features.monitoring.export.rendering import ExportOptions
 from tests.lint.test_manual_commands import find_command_lines, find_unknown_words
-from tests.support.project_files import ROOT
-
-
-@cache
-def list_strings() -> list[str]:
-    """Return the package's string constants, other than docstrings."""
-    strings = []
-    for path in (ROOT / "src/holdfast").rglob("*.py"):
-        nodes = list(ast.walk(ast.parse(path.read_text())))
-        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        constants = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
-        strings += [value for value in constants if isinstance(value, str)]
-    return strings
+from tests.support.project_files import list_strings
 
 
 def test_no_message_refers_to_a_path_in_the_sources() -> None:
-    paths = [text for text in list_strings() if re.search(r"docs/\S+\.md|in the manual", text)]
+    paths = [text for _, text in list_strings() if re.search(r"docs/\S+\.md|in the manual", text)]
     assert paths == [ExportOptions().runbook_url]  # a stored default, which is not shown
 
 
 def test_references_to_the_manual_can_be_printed() -> None:
     runbooks = {Finding(code, Severity.WARNING, "").runbook_command for code in CODES}
-    references = set(re.findall(r"holdfast manual ([\w/#-]+)", "\n".join((*list_strings(), *runbooks))))
+    references = set(
+        re.findall(r"holdfast manual ([\w/#-]+)", "\n".join((*(text for _, text in list_strings()), *runbooks)))
+    )
     assert {"reference/settings", "runbooks/findings"} <= references
     assert all(read_page(reference) for reference in references)
 
@@ -45,11 +33,11 @@ def test_every_finding_names_a_command_with_or_without_a_hint() -> None:
 
 
 def test_commands_in_messages_exist() -> None:
-    lines = {line for text in list_strings() for line in find_command_lines(text)}
+    lines = {line for _, text in list_strings() for line in find_command_lines(text)}
     assert "check failover" in lines
     assert not [line for line in lines if find_unknown_words(line)]
 
 
 def test_no_hint_is_empty_advice() -> None:
     vague = re.compile(r"(?i:(correct|remove|fix) the (cause|problem))|^(See|Check) (the|its) [\w' ]*logs?\b[^`]*$")
-    assert not [text for text in list_strings() if vague.search(text)]
+    assert not [text for _, text in list_strings() if vague.search(text)]

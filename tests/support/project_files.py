@@ -8,6 +8,7 @@ import gc
 import os
 import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,3 +67,16 @@ def syntax_of(path: Path) -> ast.Module:
         return ast.parse(path.read_text())
     finally:
         gc.enable()
+
+
+@cache
+def list_strings() -> list[tuple[str, str]]:
+    """Return the path and the text of each string constant in the product, other than a docstring."""
+    sources = ROOT / "src/holdfast"
+    strings = []
+    for path in sources.rglob("*.py"):
+        nodes = list(ast.walk(syntax_of(path)))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        values = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+        strings += [(str(path.relative_to(sources)), value) for value in values if isinstance(value, str)]
+    return strings

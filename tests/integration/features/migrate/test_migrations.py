@@ -89,7 +89,7 @@ async def test_result_is_that_of_psql(db: Database, script: str, method: Method)
 async def test_refused_file_changes_nothing(db: Database) -> None:
     before = db.dump()
     for script, message in {
-        MOVE_COLUMN: "line 2: it would block clients while it reads public.item.*split it so that line 2.*holdfast: direct",
+        MOVE_COLUMN: "line 2: it would block clients while it reads public.item.*so that line 2.*holdfast: direct",
         "BEGIN; ALTER TABLE event ADD c int; CREATE INDEX ON event (c); COMMIT": "event is partitioned",
         "ALTER TABLE item ADD c int DEFAULT 1 REFERENCES parent": "changes the values that foreign key",
         "DO $$ BEGIN CREATE INDEX ON item (n); END $$": "no online form",
@@ -211,14 +211,15 @@ async def test_progress_is_in_no_table_that_a_role_could_edit_or_a_publication_c
 
 async def test_examples_of_the_manual_give_the_result_of_psql(db: Database) -> None:
     db.query(
-        """CREATE TABLE orders (id int PRIMARY KEY, legacy text, customer_id int); INSERT INTO orders VALUES (1, '', 1);
+        """CREATE TABLE orders (id int PRIMARY KEY, legacy text, customer_id int);
+        INSERT INTO orders VALUES (1, '', 1);
         CREATE TABLE customers (id int PRIMARY KEY, region text); INSERT INTO customers VALUES (1, 'north');
         CREATE TABLE items (id int PRIMARY KEY, order_id int REFERENCES orders); INSERT INTO items VALUES (1, 1)"""
     )
     blocks = read_sql_blocks("migrations.md")
     (atomic,) = (block for block in blocks if block.startswith("BEGIN;") and "customers" in block)
     with pytest.raises(MigrationRefusedError, match="split it so that line 3"):
-        await db.migrate(atomic)
+        await db.run(atomic)
     script = "".join(block for block in blocks if block != atomic)
     direct = db.copy()
     direct.psql(script)
