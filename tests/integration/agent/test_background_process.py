@@ -28,6 +28,7 @@ from holdfast.agent.background.interface import (
 )
 from holdfast.agent.background.process import MAX_REQUESTS_PER_ROUTE, BackgroundProcess
 from holdfast.agent.findings import HealthFindings
+from holdfast.agent.operator_requests import CURRENT_REQUESTER, IS_REQUESTER_CONNECTED
 from holdfast.api.service import ServiceRoute, identify_requester
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.config.timeouts import BackgroundTimeouts
@@ -257,3 +258,26 @@ async def test_hung_child_is_reported_loses_its_metrics_and_is_replaced(tmp_path
         assert (await request)["status"] == 503
         await wait_until(lambda: not parent.has_finding("background_unresponsive") and not child.is_running())
         assert (await parent.post())["pid"] != child.pid
+
+
+async def test_call_acts_for_the_sender_of_its_request_and_learns_that_it_has_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    senders = []
+
+    async def record_sender(request: object) -> None:
+        requester = CURRENT_REQUESTER.get()
+        senders.append((requester and requester.user, IS_REQUESTER_CONNECTED.get()()))
+
+    monkeypatch.setitem(globals(), "refuse", record_sender)
+    async with run_parent(tmp_path) as parent:
+        await parent.post("report", b"", **{USER_HEADER: "operator"})
+        parent.child.suspend()
+        abandoned = asyncio.create_task(parent.post("report", b"", **{USER_HEADER: "operator"}))
+        await wait_until(lambda: parent.process._forwarded)
+        ((request, _),) = parent.process._forwarded.values()
+        await cancel_and_wait(abandoned)
+        await wait_until(lambda: request.transport is None)
+        parent.child.resume()
+        await wait_until(lambda: len(senders) == 2)
+    assert senders == [("operator", True), ("operator", False)]

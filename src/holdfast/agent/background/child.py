@@ -19,8 +19,10 @@ from aiohttp import web
 
 from holdfast.agent.background.context import BackgroundContext
 from holdfast.agent.background.interface import (
+    FORWARDED_REQUEST_ID,
     METRICS_PATH,
     PROCESS_NAME,
+    REQUEST_ID_HEADER,
     REQUESTER_HEADER,
     BackgroundReport,
     ChildMessage,
@@ -114,6 +116,7 @@ async def _serve_http(listener: socket.socket, context: BackgroundContext, servi
 
     async def handle(handler: Handler, request: web.Request) -> web.StreamResponse:
         FORWARDED_REQUESTER.set(Requester(*json.loads(request.headers[REQUESTER_HEADER])))
+        FORWARDED_REQUEST_ID.set(int(request.headers[REQUEST_ID_HEADER]))
         context.refresh()
         return await handler(request)
 

@@ -11,6 +11,7 @@ from typing import TypeVar, cast
 from pydantic import JsonValue
 
 from holdfast.agent.background.interface import (
+    FORWARDED_REQUEST_ID,
     AgentState,
     BackgroundReport,
     Call,
@@ -213,7 +214,7 @@ class BackgroundContext:
             raise NotPrimaryError(f"the agent of {self.settings.node.name} is stopping: run the command again")
         call_id = next(self._call_ids)
         self._calls[call_id] = asyncio.get_running_loop().create_future()
-        self._stream.send(Call(call_id, request))
+        self._stream.send(Call(call_id, request, FORWARDED_REQUEST_ID.get()))
         try:
             reply = await self._calls[call_id]
         except asyncio.CancelledError:

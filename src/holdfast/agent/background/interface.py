@@ -9,6 +9,7 @@ import asyncio
 import pickle
 import socket
 from collections.abc import Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
@@ -32,6 +33,9 @@ PROCESS_NAME: Final = "holdfast-bg"
 """The name that ``ps -o comm`` and ``top`` show. The command line is the agent's."""
 REQUESTER_HEADER: Final = "X-Holdfast-Requester"
 """The fields of the `Requester` that the agent has identified, as a JSON array."""
+REQUEST_ID_HEADER: Final = "X-Holdfast-Request"
+FORWARDED_REQUEST_ID: Final[ContextVar[int | None]] = ContextVar("forwarded_request_id", default=None)
+"""In a handler of the child, the number by which the agent knows the request."""
 METRICS_PATH: Final = "/metrics"
 _LENGTH_BYTES: Final = 4
 
@@ -101,6 +105,8 @@ class Call:
 
     id: int
     request: object
+    origin: int | None
+    """The `FORWARDED_REQUEST_ID` of the caller."""
 
 
 @dataclass(frozen=True, slots=True)

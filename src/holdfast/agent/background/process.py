@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -24,6 +25,7 @@ from yarl import URL
 
 from holdfast.agent.background.interface import (
     METRICS_PATH,
+    REQUEST_ID_HEADER,
     REQUESTER_HEADER,
     AgentState,
     BackgroundReport,
@@ -37,11 +39,13 @@ from holdfast.agent.background.interface import (
     Reply,
 )
 from holdfast.agent.findings import HealthFindings
+from holdfast.agent.operator_requests import CURRENT_REQUESTER, IS_REQUESTER_CONNECTED
 from holdfast.api.service import NotPrimaryError, build_error_response, identify_requester
 from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model import errors
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.requester import Requester
 from holdfast.dcs.event_log import EventLog
 from holdfast.system import daemon, schedule
 from holdfast.system.clock import monotonic_ms
@@ -106,6 +110,8 @@ class BackgroundProcess:
         self._capacities = defaultdict[tuple[str, str], asyncio.Semaphore](
             partial(asyncio.Semaphore, MAX_REQUESTS_PER_ROUTE)
         )
+        self._request_ids = itertools.count()
+        self._forwarded: dict[int, tuple[web.Request, Requester]] = {}
         self._metrics = b""
         self._metrics_expire_ms = 0
         self._metrics_request: asyncio.Task[None] | None = None
@@ -195,6 +201,8 @@ class BackgroundProcess:
         calls: dict[int, asyncio.Task[None]] = {}
 
         async def answer(call: Call) -> None:
+            if call.origin is not None:
+                self._act_for_sender(call.origin)
             try:
                 reply = Reply(call.id, await self._execute(call.request))
             except (errors.HoldfastError, OSError) as error:
@@ -216,6 +224,12 @@ class BackgroundProcess:
                         calls.pop(message.id).cancel()
             await schedule.yield_now()  # a burst of messages must not delay the HA loop
         raise ProcessExitedError
+
+    def _act_for_sender(self, request_id: int) -> None:
+        """Give the current task the sender of a forwarded request, as if it handled that request itself."""
+        request, requester = self._forwarded.get(request_id, (None, None))
+        CURRENT_REQUESTER.set(requester)
+        IS_REQUESTER_CONNECTED.set(lambda: request is not None and request.transport is not None)
 
     async def _request_exit(self, stream: _Stream) -> None:
         """Give the child a moment to cancel its jobs, which releases their locks and stops their programs."""
@@ -250,7 +264,10 @@ class BackgroundProcess:
         if self._http is None or self._http.closed:
             return _refuse("is being restarted")
         url = URL(_ORIGIN + request.rel_url.raw_path_qs, encoded=True)
-        headers = {REQUESTER_HEADER: json.dumps(astuple(identify_requester(request)))}
+        requester = identify_requester(request)
+        request_id = next(self._request_ids)
+        self._forwarded[request_id] = request, requester
+        headers = {REQUESTER_HEADER: json.dumps(astuple(requester)), REQUEST_ID_HEADER: str(request_id)}
         body = request.content if request.body_exists else None
         try:
             async with self._http.request(request.method, url, headers=headers, data=body) as response:
@@ -258,6 +275,8 @@ class BackgroundProcess:
                 return web.Response(status=response.status, body=await response.read(), headers=returned)
         except (aiohttp.ClientError, OSError):
             return _refuse("did not answer, so the outcome of the request is unknown")
+        finally:
+            del self._forwarded[request_id]
 
     def prepare_page(self, path: str) -> asyncio.Future[None] | None:
         """Implement `HttpServer.prepare`: fetch the child's metrics for a scrape, but wait only briefly."""

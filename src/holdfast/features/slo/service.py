@@ -38,6 +38,7 @@ from holdfast.features.slo.types import (
     GameDayTrigger,
 )
 from holdfast.system import schedule
+from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
 
@@ -146,7 +147,7 @@ class GameDayService:
 
     async def _start(self, history: GameDayHistory, day: GameDay, requester: Requester | None = None) -> GameDay:
         """Inject the fault unless it is refused. The record is written first, so that this happens at most once."""
-        request = InjectFault(day.fault, day.epoch, self._agent.policy, self._get_cluster_state())
+        request = InjectFault(day.fault, day.epoch, self._agent.policy, self._get_cluster_state(), monotonic_ms())
         day = await self._record(history, await self._check(day), requester)
         if day.result is not GameDayResult.RUNNING:
             return day

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from holdfast.agent.operator_requests import IS_REQUESTER_CONNECTED
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -33,6 +34,7 @@ from holdfast.features.slo.types import (
     GameDayResult,
     GameDayTrigger,
 )
+from holdfast.system.clock import monotonic_ms
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
@@ -58,6 +60,8 @@ class World:
         async def inspect(_: GameDayService, operation: Callable[[None], object]) -> object:
             return operation(None)
 
+        self.paused_ms = 0
+        monkeypatch.setattr("holdfast.features.slo.agent.monotonic_ms", lambda: monotonic_ms() + self.paused_ms)
         monkeypatch.setattr(GameDayService, "_inspect", inspect)
         monkeypatch.setattr(inspection, "list_refusals", lambda *_: self.refusals)
         monkeypatch.setattr(inspection, "find_result", lambda _, d, __: self.result and replace(d, result=self.result))
@@ -160,6 +164,8 @@ async def test_requests_are_audited_and_inject_only_one_permitted_fault(world: W
         (lambda w: setattr(w.agent.control, "cluster_state", "another quorum"), "changed during the checks"),
         (lambda w: setattr(w.agent, "policy", DEFAULT_POLICY), "changed during the checks"),
         (lambda w: setattr(w.agent, "serves_writes", lambda: False), "changed during the checks"),
+        (lambda _: IS_REQUESTER_CONNECTED.set(lambda: False) and None, "the command ended"),
+        (lambda w: setattr(w, "paused_ms", 31_000), "took more than 30 s"),
         (lambda w: setattr(w, "is_running", False), "not running"),
         (lambda _: ["app.public.cache"], "would empty unlogged tables: app.public.cache"),
         (Mock(side_effect=PostgresError("timeout")), "could not be checked: timeout"),
