@@ -110,7 +110,7 @@ class Parent:
             topology=ClusterTopology("main"),
             nodes=(),
             leader=None,
-            server=ServerAccess(None, settings.postgres, installation, "", ClusterConfig(), {}, None),
+            server=ServerAccess(None, settings.postgres, installation, "", ClusterConfig(), {}),
             cluster_state=None,
             shared={},
             is_short_of_resources=False,

@@ -17,6 +17,8 @@ SERVICES_OF_THE_HA_LOOP = {
     "cdc.service",  # an election counts the ready slots
     "incident.capture.service",
     "incident.lost.service",  # both precede a rewind
+    "monitoring.doctor.service",  # it must answer while the background process hangs
+    "upgrade.service",  # it lifts the fence after a cutover was killed
     "monitoring.response.service",  # it restricts writes before a disk is full
     "upgrade.in_place.service",  # it takes the server from the HA loop
 }

@@ -80,7 +80,6 @@ class _ObservedInstance(Instance):
         self.password = access.password or self.password
         self.configuration.cluster_config = access.cluster_config
         self.configuration.node_parameters = access.node_parameters
-        self.startup_settings = access.startup_settings
 
     @property
     def postmaster_pid(self) -> int | None:

@@ -63,7 +63,6 @@ class ServerAccess:
     password: str
     cluster_config: ClusterConfig
     node_parameters: dict[str, str]
-    startup_settings: dict[str, str] | None
 
     @classmethod
     def from_instance(cls, instance: Instance) -> ServerAccess:
@@ -74,7 +73,6 @@ class ServerAccess:
             instance.password,
             instance.configuration.cluster_config,
             instance.configuration.node_parameters,
-            instance.startup_settings,
         )
 
 

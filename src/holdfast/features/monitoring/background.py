@@ -8,7 +8,6 @@ from holdfast.features.monitoring.activity import service as activity
 from holdfast.features.monitoring.advisor.service import IndexAdvisor
 from holdfast.features.monitoring.checks import service as checks
 from holdfast.features.monitoring.checks.collector import SECTIONS
-from holdfast.features.monitoring.doctor import service as doctor
 from holdfast.features.monitoring.statements import service as statements
 from holdfast.features.monitoring.statistics.service import StatisticsService
 from holdfast.features.monitoring.workload.deadlock_service import DeadlockMonitor
@@ -37,6 +36,5 @@ def install(process: BackgroundAssembly) -> None:
         *activity.build_routes(history),
         statements.build_route(monitor),
         checks.build_route(scheduler),
-        doctor.build_route(context.settings),
     ]
     process.metrics += [statistics.render_metrics, scheduler.render_metrics]

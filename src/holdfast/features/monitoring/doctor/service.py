@@ -17,7 +17,7 @@ from holdfast.system.disk import DiskExecutor
 
 
 def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
-    """Return the route. It collects the facts on a thread, so that stalled storage cannot block other services."""
+    """Return the route. It collects the facts on a thread, so that stalled storage cannot block the HA loop."""
     disk = DiskExecutor()
     lock = asyncio.Lock()
 
