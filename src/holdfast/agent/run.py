@@ -57,8 +57,8 @@ async def run_node(
     features = import_parts("agent")
     await startup.require_finished_adoption(settings, dcs)
     for feature in features:
-        if hasattr(feature, "recover"):
-            await feature.recover(settings)
+        if hasattr(feature, "prepare"):
+            await feature.prepare(settings)
 
     server = startup.create_server(settings)
     dependencies = _create_dependencies(settings, dcs, token, server)

@@ -5,17 +5,29 @@ from __future__ import annotations
 from functools import partial
 
 from holdfast.agent.assembly import NodeAssembly
+from holdfast.core.config.settings import NodeSettings
 from holdfast.features.incident.capture import service as capture
-from holdfast.features.incident.capture.manager import CaptureCollector
+from holdfast.features.incident.capture.manager import CaptureCollector, require_outside
+from holdfast.features.incident.capture.repository import get_captures_dir
 from holdfast.features.incident.capture.scheduler import CaptureManager
+from holdfast.features.incident.capture.upload import create_uploader
 from holdfast.features.incident.lost import service as lost
 from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.system.storage.encryption import Encryptor
 
 
+async def prepare(node_settings: NodeSettings) -> None:
+    """Raise `ConfigurationError` if ``[capture]`` is invalid, before the agent has changed anything."""
+    settings = node_settings.get(CaptureSettings)
+    state_dir = node_settings.node.state_dir
+    require_outside(get_captures_dir(settings, state_dir), node_settings.postgres.data_dir)
+    create_uploader(settings, state_dir, node_settings.node.name)
+    if settings.recipients:
+        Encryptor(settings.recipients)
+
+
 def install(node: NodeAssembly) -> None:
-    """Raise `ConfigurationError` if ``[capture]`` is invalid."""
     instance = node.instance
     settings = node.agent.settings.get(CaptureSettings)
     collector = CaptureCollector(instance, settings)

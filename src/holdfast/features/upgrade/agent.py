@@ -8,7 +8,7 @@ from holdfast.features.upgrade.in_place.service import UpgradeService, build_rou
 from holdfast.features.upgrade.service import FenceService
 
 
-async def recover(settings: NodeSettings) -> None:
+async def prepare(settings: NodeSettings) -> None:
     await recover_directory(settings)
 
 

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Mapping
 from functools import partial
+from pathlib import Path
 
 import structlog
 from pydantic import JsonValue
@@ -46,6 +47,14 @@ _GRACE_PERIOD_S = 5.0
 _DEFAULT_SEGMENT_BYTES = 16 * 1024 * 1024
 
 
+def require_outside(directory: Path, data_dir: Path) -> None:
+    """Raise `ConfigurationError` if a rewind or a clone would remove the captures in ``directory``."""
+    if directory.resolve().is_relative_to(data_dir.resolve()):
+        raise ConfigurationError(
+            f"capture.directory = {str(directory)!r} is inside postgres.data_dir. Choose another directory"
+        )
+
+
 class CaptureCollector:
     """Source of captures and diagnostic snapshots of one instance. Invalid settings raise `ConfigurationError`."""
 
@@ -54,11 +63,7 @@ class CaptureCollector:
         self._settings = settings
         self._encryptor = Encryptor(settings.recipients) if settings.recipients else None
         self.directory = get_captures_dir(settings, instance.state_dir)
-        data_dir = instance.layout.data_dir
-        if self.directory.resolve().is_relative_to(data_dir):
-            raise ConfigurationError(
-                f"capture.directory = {str(self.directory)!r} is inside postgres.data_dir. Choose another directory"
-            )
+        require_outside(self.directory, instance.layout.data_dir)
 
     async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
         """Take a snapshot, save it for the next capture and return it. Raises `HostEnvironmentError`."""
