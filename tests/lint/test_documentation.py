@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from holdfast.core.config.settings import ProxySettings, parse_settings
 from tests.support.project_files import ROOT, relative
 
 MAX_COLUMNS = 100
@@ -24,3 +25,8 @@ def test_paths_for_contributors_exist() -> None:
     paths = re.findall(r"`(\w+/[\w/.]*)`", (ROOT / "CONTRIBUTING.md").read_text())
     assert "ha/election.py" in paths
     assert [path for path in paths if not ((ROOT / path).exists() or (ROOT / "src/holdfast" / path).exists())] == []
+
+
+def test_file_for_users_of_pgbouncer_is_valid() -> None:
+    (text,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/admin/pgbouncer.md").read_text(), re.DOTALL)
+    assert parse_settings(text, ProxySettings, "the manual").proxy.write_port == 6432
