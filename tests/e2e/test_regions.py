@@ -16,7 +16,7 @@ from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import ClusterLayout, remove_cluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, run_cluster
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
 

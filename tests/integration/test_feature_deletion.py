@@ -24,7 +24,6 @@ FEATURES_DIR = Path("src/holdfast/features")
 CACHE_DIR = ".mypy_cache"
 USED_OUTSIDE_TESTS = {
     "deploy",  # tools/ builds the Debian package and the reference of the cluster file from it
-    "region",  # the lab adds a second region to a local cluster
 }
 """Without one of these, only the product must pass."""
 _IMPORT = re.compile(r"^\s*(?:from|import) holdfast\.features(?:\.| import )(\w+)", re.MULTILINE)

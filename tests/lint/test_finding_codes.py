@@ -12,7 +12,6 @@ from holdfast.core.model import finding_codes
 from holdfast.core.model.findings import CODES, WEAKENING_CODES, Finding, Severity
 from holdfast.features.monitoring.advisor.facts import Check
 from holdfast.features.monitoring.response.disk_rules import VOLUME_CAUSES
-from holdfast.features.region.health_rules import RegionCondition
 from holdfast.ha.health_checks import HealthCondition
 from tests.support.project_files import ROOT, package_files
 
@@ -58,4 +57,4 @@ def test_a_feature_raises_only_its_own_codes_and_those_of_the_core() -> None:
 
 def test_the_codes_in_the_tables_of_features_are_listed() -> None:
     assert "clock_skew" in find_raised_codes(list(package_files()))
-    assert not {*Check, *RegionCondition, *VOLUME_CAUSES} - CODES.keys()
+    assert not {*Check, *VOLUME_CAUSES} - CODES.keys()

@@ -6,6 +6,7 @@ import ast
 import fnmatch
 import gc
 import os
+import re
 import subprocess
 from collections.abc import Iterator
 from functools import cache
@@ -80,3 +81,11 @@ def list_strings() -> list[tuple[str, str]]:
         values = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
         strings += [(str(path.relative_to(sources)), value) for value in values if isinstance(value, str)]
     return strings
+
+
+def read_commands(page: str, heading: str = "") -> list[str]:
+    """Return the shell blocks of a documentation page, or of its section ``heading``."""
+    text = (ROOT / "docs" / page).read_text()
+    if heading:
+        text = text.partition(f"\n## {heading}\n")[2].split("\n## ")[0]
+    return re.findall(r"```sh\n(.*?)```", text, re.DOTALL)

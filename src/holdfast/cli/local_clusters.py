@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +14,6 @@ from holdfast.core.model.errors import ConfigurationError
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import NodeSettings
-    from holdfast.core.model.region import RegionResult
 
 
 class LocalClusters:
@@ -48,10 +46,10 @@ class LocalClusters:
         """Provide the directory and client of a new cluster like ``source``. It is removed unless `keep` is called."""
         raise click.UsageError("Name the target with --target, on its first host.")
 
-    async def add_region(
-        self, home: ClusterClient, name: str | None, progress: Callable[[str], None], *, dry_run: bool
-    ) -> RegionResult:
-        """Create a standby region for the local cluster ``home``, and pair the two."""
+    def create_standby_region(
+        self, home: ClusterClient, name: str | None
+    ) -> AbstractAsyncContextManager[ClusterClient]:
+        """Provide a client of a new region for the local cluster ``home``. It is removed unless `keep` is called."""
         raise click.UsageError("Name the new region's configuration file with --standby.")
 
     def find_agent_file(self, cluster: ClusterClient) -> Path | None:

@@ -20,7 +20,7 @@ from tests.support.e2e.apply import write_config
 from tests.support.e2e.fixtures import current_leader, run_cluster, wait_until_healthy
 from tests.support.extensions import HEADINGS, PAGE, check_recipes, merge_recipes
 from tests.support.installations import skip_for_extension
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 

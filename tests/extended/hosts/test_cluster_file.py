@@ -18,7 +18,7 @@ import pytest
 
 from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.namespaces import PREFIX_BITS
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 pytestmark = pytest.mark.timeout(900)
 

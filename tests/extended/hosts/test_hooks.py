@@ -14,8 +14,7 @@ from holdfast_lab.drill.hosts.cluster import DATA_DIR, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR, Volume, VolumeKind
-from tests.support.project_files import ROOT
-from tests.support.regions import read_commands
+from tests.support.project_files import ROOT, read_commands
 from tests.support.volumes import GIB, build_fill_script, expect_release, private_mounts
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]

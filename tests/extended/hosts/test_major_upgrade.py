@@ -12,7 +12,7 @@ from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.in_place_upgrade import open_old_cluster, run_command
 from tests.support.installations import oldest_and_newest, readable
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 TIMEOUT_S = 240
 VERSIONS = oldest_and_newest()

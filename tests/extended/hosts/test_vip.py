@@ -27,7 +27,7 @@ from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.host import Host, ServiceManager
 from holdfast_lab.drill.hosts.namespaces import TrafficDirection
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 pytestmark = [
     pytest.mark.live,

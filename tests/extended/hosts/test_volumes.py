@@ -15,7 +15,7 @@ from holdfast.features.deploy.privileged_service import grow_volume
 from holdfast.features.deploy.provision.rendering import read_default_grow_script
 from holdfast.postgres.snapshots import create_snapshot, list_snapshots, remove_snapshot
 from holdfast.system.helper_client import CeilingError
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 from tests.support.volumes import GIB, build_fill_script, expect_release, mount_volume, private_mounts, run
 
 SCRIPT = read_default_grow_script()

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.helm.release import CHART, IMAGE, HelmRelease, wait_until
 from tests.support.kubernetes.node import KubernetesNode
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(3600)]
 

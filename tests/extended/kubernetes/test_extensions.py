@@ -11,8 +11,8 @@ from tests.support.extensions import HEADINGS, PAGE, check_recipes, merge_recipe
 from tests.support.helm.release import CHART, HelmRelease
 from tests.support.kubernetes.image import build_image, provide_base
 from tests.support.kubernetes.node import KubernetesNode
+from tests.support.project_files import read_commands
 from tests.support.provision.packages import build_packages
-from tests.support.regions import read_commands
 
 pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(3600)]
 

@@ -10,7 +10,7 @@ from tests.support.helm.release import CHART, IMAGE, HelmRelease
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.kubernetes.image import build_image, provide_base_with
 from tests.support.kubernetes.node import KubernetesNode
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 NEW = [found for found in oldest_and_newest() if found.major == 18 and not found.bin_dir.is_relative_to("/usr")]
 pytestmark = [

@@ -13,7 +13,7 @@ import yaml
 
 from tests.support.helm.release import CHART, IMAGE, HelmRelease
 from tests.support.kubernetes.node import KubernetesNode
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(3600)]
 

@@ -16,8 +16,7 @@ from typing import Any
 
 from tests.support.helm.writer import CLIENTS
 from tests.support.kubernetes.node import KubernetesNode
-from tests.support.project_files import ROOT
-from tests.support.regions import read_commands
+from tests.support.project_files import ROOT, read_commands
 
 CHART = "packaging/helm/holdfast"
 IMAGE = "localhost/holdfast:test"

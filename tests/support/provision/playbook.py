@@ -20,11 +20,10 @@ import yaml
 
 from holdfast_lab.drill.hosts.bed import Bed
 from holdfast_lab.drill.hosts.host import Host
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, read_commands
 from tests.support.provision.debian import boot_debian
 from tests.support.provision.load import wait_until
 from tests.support.provision.workstation import DEADLINE_S, WORKSTATION
-from tests.support.regions import read_commands
 
 _PAGE = "guide.md"
 (FILE,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs" / _PAGE).read_text(), re.DOTALL)

@@ -22,8 +22,7 @@ from typing import Any
 from holdfast_lab.drill.hosts.bed import Bed, open_bed
 from holdfast_lab.drill.hosts.namespaces import private_network
 from tests.support.installations import any_bin_dir
-from tests.support.project_files import ROOT
-from tests.support.regions import read_commands
+from tests.support.project_files import ROOT, read_commands
 
 DEADLINE_S = 300
 WORKSTATION = "workstation"

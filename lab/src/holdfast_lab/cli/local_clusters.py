@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,7 +21,6 @@ from holdfast_lab.sandbox.upgrade import create_target, retire
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import NodeSettings
-    from holdfast.core.model.region import RegionResult
 
 
 class SandboxClusters(LocalClusters):
@@ -87,22 +86,16 @@ class SandboxClusters(LocalClusters):
             if not local.detached:
                 await remove_companion(local)
 
-    async def add_region(
-        self, home: ClusterClient, name: str | None, progress: Callable[[str], None], *, dry_run: bool
-    ) -> RegionResult:
-        from holdfast.features.region.operations import add_region
-
+    @asynccontextmanager
+    async def create_standby_region(self, home: ClusterClient, name: str | None) -> AsyncIterator[ClusterClient]:
         if not isinstance(home, LocalCluster):
-            return await super().add_region(home, name, progress, dry_run=dry_run)
+            async with super().create_standby_region(home, name) as region:
+                yield region
+            return
         if not home.layout.second_region.exists() and (state := await home.read_cluster_state()) and state.region:
             raise HoldfastError(f"cannot add a region: {home.name} is already paired with {state.region.peer}")
         async with open_standby_region(home, name) as local:
-            result = await add_region(home, local, progress, dry_run=True)
-            if not dry_run:
-                local.detach()  # from now on, the primary region may refer to it
-                progress(f"{local.name} runs in {local.layout.root}")
-                result = await add_region(home, local, progress)
-            return result
+            yield local
 
     def find_agent_file(self, cluster: ClusterClient) -> Path | None:
         return cluster.layout.node_config(cluster.nodes[0]) if isinstance(cluster, LocalCluster) else None

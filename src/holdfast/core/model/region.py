@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
 from holdfast.core.model.cluster_state import (
     NO_INCARNATION,
@@ -148,13 +148,3 @@ def build_standby_state(
         witnesses=witnesses,
         region=Region(index, paired.term, home.cluster, home.cluster_id, home_urls, may_rewind=True),
     )
-
-
-@dataclass(frozen=True, slots=True)
-class RegionResult:
-    """The result of a command that changes a region. A dry run has ``steps``; ``fields`` go to ``--json``."""
-
-    message: str
-    warnings: tuple[str, ...] = ()
-    steps: tuple[str, ...] = ()
-    fields: Mapping[str, Any] = field(default_factory=dict)

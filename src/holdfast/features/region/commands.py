@@ -25,7 +25,7 @@ from holdfast.features.region.timeouts import RegionCommandTimeouts
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.core.model.region import RegionResult
+    from holdfast.features.region.types import RegionResult
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -68,7 +68,14 @@ async def _add(
     from holdfast.features.region.operations import add_region
 
     if standby is None:
-        return await load_local_clusters().add_region(home, name, progress, dry_run=dry_run)
+        local_clusters = load_local_clusters()
+        async with local_clusters.create_standby_region(home, name) as local:
+            result = await add_region(home, local, progress, dry_run=True)
+            if dry_run:
+                return result
+            local_clusters.keep(local)  # from now on, the primary region may refer to it
+            progress(f"{local.name} runs in {local.location}")
+            return await add_region(home, local, progress)
     if name is not None:
         raise click.UsageError("The file of --standby has the new region's name: omit --name.")
     client = ClusterClient(read_client_settings(standby, "--standby"))

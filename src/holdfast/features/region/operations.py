@@ -26,14 +26,7 @@ from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.node_report import NodeReport
-from holdfast.core.model.region import (
-    REGION_PATH,
-    RegionOperation,
-    RegionReport,
-    RegionRequest,
-    RegionResult,
-    build_standby_state,
-)
+from holdfast.core.model.region import REGION_PATH, RegionOperation, RegionReport, RegionRequest, build_standby_state
 from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import ABSENT_REVISION
@@ -41,7 +34,7 @@ from holdfast.features.cdc.types import SLOT_REPORT_TIMEOUT_MS, SLOTS_PATH, Slot
 from holdfast.features.region.preflight import find_refusals
 from holdfast.features.region.rules import find_unlisted_clones
 from holdfast.features.region.timeouts import RegionCommandTimeouts
-from holdfast.features.region.types import RegionView
+from holdfast.features.region.types import RegionResult, RegionView
 from holdfast.ha.region_requests import describe_archive_refusal, describe_slot_loss, find_archive_blocker
 from holdfast.system.commands import run_command
 from holdfast.system.waiting import Wait

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.json_record import JsonRecord
@@ -74,3 +74,13 @@ class RegionView:
         fallback = None if report.streaming else report.archive_fallback
         source = f"archive: {fallback.error or fallback.state}" if fallback else "streaming" * report.streaming
         return ", ".join(filter(None, (report.progress or role, source, report.alarm)))
+
+
+@dataclass(frozen=True, slots=True)
+class RegionResult:
+    """The result of a command that changes a region. A dry run has ``steps``; ``fields`` go to ``--json``."""
+
+    message: str
+    warnings: tuple[str, ...] = ()
+    steps: tuple[str, ...] = ()
+    fields: Mapping[str, Any] = field(default_factory=dict)

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
+from tests.support.project_files import read_commands
 from tests.support.provision.workstation import DEADLINE_S, STEPS, TUTORIAL, WORKSTATION, Workstation, install_holdfast
-from tests.support.regions import read_commands
 
 pytestmark = [
     pytest.mark.live,

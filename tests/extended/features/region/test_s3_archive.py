@@ -16,12 +16,12 @@ from holdfast.features.region import operations
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import PROXY_NAME
 from holdfast_lab.sandbox.s3_server import run_s3_server
-from tests.extended.cluster.test_region_backups import wait_on_all_nodes
+from tests.extended.features.region.test_backups import wait_on_all_nodes
 from tests.extended.features.region.test_commands import Pair, query
 from tests.support.backup.commands import run_json
 from tests.support.e2e.fixtures import read_cluster_state
 from tests.support.e2e.scenarios import frozen, process_of, wait_for_report
-from tests.support.regions import region_pair
+from tests.support.features.region.pairs import region_pair
 
 pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(400)]
 

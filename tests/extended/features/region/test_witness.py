@@ -8,12 +8,12 @@ from holdfast.api.requests import send_request
 from holdfast.features.region.operations import promote_region, read_regions, rejoin_region, switch_regions
 from holdfast.features.region.rules import choose_next_step
 from holdfast_lab.sandbox.cluster import LocalCluster
-from tests.extended.cluster.test_region_backups import wait_on_all_nodes
+from tests.extended.features.region.test_backups import wait_on_all_nodes
 from tests.extended.features.region.test_commands import query
 from tests.support.backup.commands import run_json
 from tests.support.e2e.fixtures import read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import frozen, postmaster, process_of, wait_for_report, wait_for_state
-from tests.support.regions import region_pair
+from tests.support.features.region.pairs import region_pair
 
 pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(400)]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from holdfast import __version__
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, read_commands
 from tests.support.provision.debian import boot_debian
 from tests.support.provision.load import verified_load, wait_until
 from tests.support.provision.packages import build_packages
@@ -27,7 +27,6 @@ from tests.support.provision.workstation import (
     Workstation,
     install_ssh,
 )
-from tests.support.regions import read_commands
 from tools.debian_root import SUITE, find_missing_prerequisite
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(3600)]  # the first run compiles the proxy

@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from holdfast import __version__
+from tests.support.project_files import read_commands
 from tests.support.provision.load import verified_load, wait_for_commits, wait_until
 from tests.support.provision.packages import build_packages
 from tests.support.provision.playbook import ADDRESSES, DECLARED, FILE, ControlNode, boot_bare_hosts
-from tests.support.regions import read_commands
 from tools.debian_root import SUITES, find_missing_prerequisite
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(3600)]  # the first run compiles the proxy

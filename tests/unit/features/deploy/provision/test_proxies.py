@@ -19,7 +19,7 @@ from holdfast.features.deploy.provision.types import parse_host, plan_cluster
 from holdfast.features.deploy.settings import VipSettings
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.renewal import CertificateFile
-from tests.support.regions import read_commands
+from tests.support.project_files import read_commands
 
 
 def run_init(line: str, directory: Path) -> Any:

@@ -13,7 +13,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_until_healthy
-from tests.support.regions import regions
+from tests.support.features.region.pairs import regions
 
 __all__ = ["regions"]
 pytestmark = [pytest.mark.live, pytest.mark.exclusive]

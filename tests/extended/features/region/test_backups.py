@@ -25,7 +25,7 @@ from tests.support.backup.commands import attempt, run_json
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import frozen, process_of, wait_for_report
-from tests.support.regions import region_pair
+from tests.support.features.region.pairs import region_pair
 
 pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(400)]
 Regions = tuple[LocalCluster, LocalCluster]

@@ -17,10 +17,10 @@ from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.console import open_console
 from tests.support.e2e.fixtures import installation
 from tests.support.e2e.scenarios import NEWEST, frozen, process_of
+from tests.support.features.region.pairs import regions
 from tests.support.installations import version_id
 from tests.support.metrics import parsed
 from tests.support.monitoring import wait_until
-from tests.support.regions import regions
 
 __all__ = ["installation", "regions"]
 

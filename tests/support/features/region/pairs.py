@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -16,7 +15,6 @@ from holdfast_lab.sandbox.companion import open_standby_region
 from holdfast_lab.sandbox.startup import temporary_cluster
 from tests.support.e2e.fixtures import wait_until_healthy
 from tests.support.ports import next_window
-from tests.support.project_files import ROOT
 
 
 @asynccontextmanager
@@ -37,11 +35,3 @@ async def regions(
     monkeypatch.setenv("HOLDFAST_PG_BINDIR", str(installation.bin_dir))
     async with region_pair() as pair:
         yield pair
-
-
-def read_commands(page: str, heading: str = "") -> list[str]:
-    """Return the shell blocks of a documentation page, or of its section ``heading``."""
-    text = (ROOT / "docs" / page).read_text()
-    if heading:
-        text = text.partition(f"\n## {heading}\n")[2].split("\n## ")[0]
-    return re.findall(r"```sh\n(.*?)```", text, re.DOTALL)

@@ -1,0 +1,3 @@
+from tests.support.e2e.fixtures import cluster, compiled_proxy, installation, parameters, running
+
+__all__ = ["cluster", "compiled_proxy", "installation", "parameters", "running"]
