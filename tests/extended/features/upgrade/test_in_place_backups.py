@@ -107,7 +107,7 @@ async def test_states_before_and_after_the_upgrade_are_restored(cluster: LocalCl
     assert (await run_json(cluster, "backup", "expire"))["expired"] == []
     await run_json(cluster, "config", "policy", "set", "backup_retention_days=0")
     assert (await run_json(cluster, "backup", "expire"))["expired"] == [label]
-    assert "earlier" not in await run_json(cluster, "backup", "list")
+    assert (await run_json(cluster, "backup", "list"))["earlier"] == []
     assert len(list(cluster.layout.backups.glob("*/pgbackrest"))) == 1
     assert await count_restored_rows(cluster, open_path / "new", -1, "--to-name", "after") == 13
 
