@@ -19,6 +19,7 @@ from holdfast.cluster.cluster_config import change_config, read_config
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.event import Event
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.region_health import RegionRole
 from holdfast.features.cdc.operations import read_slots
@@ -28,7 +29,7 @@ from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.companion import open_standby_region
 from holdfast_lab.sandbox.startup import temporary_cluster
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_for_events, wait_until_healthy
 from tests.support.e2e.scenarios import wait_for_report, wait_for_state
 from tests.support.ports import next_window
 
@@ -105,11 +106,16 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         await operations.add_region(standby, home, print)
 
 
+def list_abort_reasons(events: tuple[Event, ...]) -> list[object]:
+    return [event.detail["reason"] for event in events if event.kind == "region.switchover_aborted"]
+
+
 async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(unpaired: Pair) -> None:
     home, standby = unpaired
     await operations.add_region(home, standby, print)
     leader = await current_leader(home)
     create = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput', %s)"
+    expected: list[str] = []
     for name, lose_slots in (("first", False), ("second", True)):
         async with await connect(await home.direct_dsn(leader)) as session:
             await session.execute(create, ("temporary", True))
@@ -123,8 +129,9 @@ async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(un
         await wait_for_report(home, leader, lambda report: report.observed_state == "writable")
         await wait_until_healthy(home)
         await wait_until_healthy(standby)
-        reasons = [event.detail["reason"] for event in await home.events() if event.kind == "region.switchover_aborted"]
-        assert reasons[-1] == f"logical slots do not move to the other region ({name})"
+        expected.append(f"logical slots do not move to the other region ({name})")
+        events = await wait_for_events(home, lambda events: len(list_abort_reasons(events)) == len(expected))
+        assert list_abort_reasons(events) == expected
         while (await read_slots(home)).list_not_ready():  # noqa: ASYNC110  # the standbys restart to copy the slot
             await asyncio.sleep(0.1)
         await wait_until_healthy(home)
