@@ -157,6 +157,7 @@ nav:
       - internals/failure-detection.md
       - internals/durability.md
       - internals/superuser.md
+      - internals/untrusted-input.md
       - internals/virtual-address.md
       - internals/background-process.md
       - internals/rejoin.md
