@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from holdfast.core.model.findings import Finding
+from holdfast.core.model.findings import Finding, limit_findings
 from holdfast.dcs.event_log import EventLog
 
 
@@ -23,7 +23,9 @@ class HealthFindings:
     def replace(self, check: str, findings: Iterable[Finding]) -> None:
         """Replace the findings of the check named ``check``; an empty collection clears them."""
         before = self._by_check.get(check, {})
-        self._by_check[check] = after = {(finding.code, finding.message): finding for finding in findings}
+        self._by_check[check] = after = {
+            (finding.code, finding.message): finding for finding in limit_findings(findings)
+        }
         for key, finding in before.items():
             if key not in after:
                 self._event_log.record("health.cleared", self._epoch(), code=finding.code, message=finding.message)

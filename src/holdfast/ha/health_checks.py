@@ -16,6 +16,7 @@ from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.finding_codes import SERVER_LOG_COMMAND
 from holdfast.core.model.findings import ArchiverState, Finding, RecoveryState, ServerSample, Severity
+from holdfast.core.model.inventory import format_names
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
@@ -283,7 +284,7 @@ class HealthChecks:
                 "collation_version_mismatch",
                 Severity.WARNING,
                 "the host's collation library has another version, so indexes on text can return wrong results",
-                f"Databases: {', '.join(sample.changed_collations)}.",
+                f"Databases: {format_names(sample.changed_collations)}.",
                 "Give all nodes the same version, then run REINDEX and ALTER DATABASE ... REFRESH COLLATION VERSION.",
             )
 

@@ -35,3 +35,12 @@ async def test_check_replaces_only_its_own_findings() -> None:
     findings.replace("other", [replace(FULL, code="other")])
     findings.replace("other", [])
     assert findings.current == (FULL, same_code)
+
+
+async def test_flood_of_findings_is_bounded_and_hides_no_other_kind() -> None:
+    findings = HealthFindings(EventLog(MemoryDcs("main"), "n1", TIMEOUTS), lambda: 7)
+    flood = [Finding("disk_full", Severity.WARNING, f"{n} {'a' * 9000}", "b" * 9000, "c" * 9000) for n in range(500)]
+    findings.replace("disk", [*flood, FULL])
+    assert sum(len(str(finding)) for finding in findings.current) < 200_000
+    assert findings.current[-2].detail == "There are at least 481."
+    assert findings.current[-1] == FULL

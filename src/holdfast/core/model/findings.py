@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, Final
 
 from holdfast.core.features import import_parts
 from holdfast.core.model import finding_codes
 from holdfast.core.model.finding_codes import SERVICE_LOGS, Area, CodeGroup
-from holdfast.core.model.quoting import format_name
+from holdfast.core.model.quoting import format_name, shorten
 
 UNLOGGED_TABLES = "unlogged_tables"
 """Code of the only durability finding that also means data loss in a switchover."""
+NOT_EXAMINED = "durability_not_examined"
+"""Code for input that exceeds a bound. It is no evidence that durability is weakened, or that it is not."""
 WEAKENING_CODES = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
 """Findings under which a commit may be acknowledged before it is safe."""
 VERBATIM_PREFIXES = ("    ", "  RUNBOOK: ")
 """Beginnings of the lines of `render_finding` that consist of SQL or a command."""
 LOW_MEMORY_PERCENT = 5.0
 """Available memory, as a percentage of the total, below which a host counts as out of memory."""
+FINDINGS_PER_CODE_MAX: Final = 20
+_MESSAGE_LENGTH_MAX: Final = 1000
+_DETAIL_LENGTH_MAX: Final = 4000
 
 # Read on import, so that no process reads the disk when it reports a finding. The parts must not import this module.
 _GROUPS: Final[list[CodeGroup]] = [
@@ -133,6 +139,31 @@ def sort_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:
         return not is_urgent, is_urgent and get_group(finding.code).is_symptom, severity, get_rank(finding.code)
 
     return tuple(sorted(findings, key=rank))
+
+
+def limit_findings(findings: Iterable[Finding]) -> list[Finding]:
+    """Bound the size of one check's findings, whose number and texts a database user may control.
+
+    Of each code and severity, the first are kept, and the last place goes to a finding that counts the others.
+    """
+    unique = {(finding.code, finding.message): finding for finding in findings}.values()
+    totals = Counter((finding.code, finding.severity) for finding in unique)
+    counts = Counter[tuple[str, Severity]]()
+    kept = []
+    for finding in unique:
+        kind = finding.code, finding.severity
+        counts[kind] += 1
+        if counts[kind] < FINDINGS_PER_CODE_MAX or totals[kind] == FINDINGS_PER_CODE_MAX:
+            message = shorten(finding.message, _MESSAGE_LENGTH_MAX)
+            detail = shorten(finding.detail, _DETAIL_LENGTH_MAX)
+            kept.append(
+                replace(finding, message=message, detail=detail, hint=shorten(finding.hint, _DETAIL_LENGTH_MAX))
+            )
+        elif counts[kind] == FINDINGS_PER_CODE_MAX:
+            message = f"further findings of severity {finding.severity} with code {finding.code} are not listed"
+            detail = f"There are at least {totals[kind] - counts[kind] + 1:,}."
+            kept.append(Finding(finding.code, finding.severity, message, detail))
+    return kept
 
 
 def render_finding(finding: Finding, expand: Callable[[str], str] = str) -> Iterator[str]:

@@ -64,3 +64,8 @@ def _quote_part(name: str) -> str:
 
 def _escape(match: re.Match[str]) -> str:
     return _SHORT_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"
+
+
+def shorten(text: str, length_max: int) -> str:
+    """Return a text of at most ``length_max`` characters, which ends with ``...`` if it was cut."""
+    return text if len(text) <= length_max else f"{text[: length_max - 3]}..."
