@@ -15,11 +15,12 @@ _NON_SECRET_SETTINGS = frozenset(
 )
 _OPTION = re.compile(r"\b(\w*(?:passwd|password|secrets?))=(\"[^\"]*\"|\S+)", re.IGNORECASE)
 """Options in pg_hba.conf, such as ``ldapbindpasswd=…`` and ``radiussecrets="…"``."""
-_USER_INFO = re.compile(r"(\w://[^:/@\s']*:)[^@\s']+@")
+# Any role can write the texts. A pattern that fails after a long search would repeat it at each of many beginnings.
+_USER_INFO = re.compile(r"(\w://[^:/@\s']*+:)[^@\s']++(@?)")
 _LITERAL = re.compile(
-    r"\b(password|passwd|secret|token)(\s*=?\s*)('(?:[^']|'')*'|\$(\w*)\$.*?\$\4\$)", re.I | re.DOTALL
+    r"\b(password|passwd|secret|token)(\s*+=?\s*+)('(?:[^']|'')*'|\$(\w*+)\$.*?(?:\$\4\$|\Z))", re.I | re.DOTALL
 )
-_ASSIGNMENT = re.compile(r"\b(\w*(?:password|passwd|secret|token|access_key)\w*\s*=\s*)[^\s'\"$]+", re.IGNORECASE)
+_ASSIGNMENT = re.compile(r"\b((?=\w*?(?:password|passwd|secret|token|access_key))\w++\s*+=\s*+)[^\s'\"$]+", re.I)
 
 
 def redact_configuration(text: str) -> str:
@@ -32,8 +33,12 @@ def redact_text(text: str) -> str:
     Other secrets are not detected.
     """
     text = _LITERAL.sub(lambda m: f"{m[1]}{m[2]}'{REDACTED}'", text)
-    text = _USER_INFO.sub(rf"\1{REDACTED}@", text)
+    text = _redact_user_info(text)
     return _ASSIGNMENT.sub(rf"\1{REDACTED}", text)
+
+
+def _redact_user_info(text: str) -> str:
+    return _USER_INFO.sub(lambda match: f"{match[1]}{REDACTED}@" if match[2] else match[0], text)
 
 
 def _redact_line(line: str) -> str:
@@ -48,7 +53,7 @@ def _redact_line(line: str) -> str:
         return REDACTED + line[len(line.rstrip("\r\n")) :]
     before, name, separator, value, after = match.groups()
     if not _SENSITIVE.search(name + value):
-        return _USER_INFO.sub(rf"\1{REDACTED}@", line)
+        return _redact_user_info(line)
     redacted = _redact_conninfo(value) if name.lower() == "primary_conninfo" else REDACTED
     return f"{before}{name}{separator}'{redacted}'{after}"
 

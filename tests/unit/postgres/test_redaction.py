@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -64,3 +66,14 @@ def test_lines_without_secret_keywords_are_unchanged(text: str) -> None:
 def test_arbitrary_text_does_not_raise(text: str) -> None:
     redact_configuration(text)
     redact_text(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["token" * 20_000, "token" + " " * 50_000, "a://:" * 30_000, "".join(f"token $a{n}$ " for n in range(20_000))],
+    ids=["word", "spaces", "urls", "dollar quotes"],
+)
+def test_redaction_takes_linear_time(text: str) -> None:
+    began_s = time.thread_time()
+    redact_text(text)
+    assert time.thread_time() - began_s < 1

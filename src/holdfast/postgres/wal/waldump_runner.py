@@ -100,9 +100,11 @@ async def _read_records(stream: asyncio.StreamReader, zone: bytes) -> AsyncItera
     record = bytearray()
     size_bytes = 0
     while chunk := await stream.read(_READ_BYTES):
-        *lines, rest = chunk.split(b"\n")
         records = []
-        for line in lines:
+        position = 0
+        while (end := chunk.find(b"\n", position + _count_missing_bytes(record, size_bytes))) >= 0:
+            line = chunk[position:end]
+            position = end + 1
             if not record and not line.startswith(_TIMESTAMP_OR_TEXT_RMGRS):
                 records.append(line)
                 continue
@@ -116,8 +118,8 @@ async def _read_records(stream: asyncio.StreamReader, zone: bytes) -> AsyncItera
             else:
                 record += b"\n"
                 size_bytes += 1
-        record += rest
-        size_bytes += len(rest)
+        record += chunk[position:]
+        size_bytes += len(chunk) - position
         _truncate_message(record)
         if records:
             yield records
@@ -130,11 +132,19 @@ def _truncate_message(record: bytearray) -> None:
         del record[MAX_RECORD_TEXT_BYTES:]
 
 
+def _count_missing_bytes(record: bytearray, size_bytes: int) -> int:
+    """Return how much text must still belong to a logical message, whose prefix can have millions of newlines."""
+    head = _FREE_TEXT.match(record) if record else None
+    if head is None or not head["message"]:
+        return 0
+    return max(0, int(head["total"]) - _MESSAGE_OVERHEAD_BYTES - (size_bytes - head.end()))
+
+
 def _is_complete(record: bytearray, size_bytes: int, zone: bytes) -> bool:
     """Return whether a newline after ``size_bytes`` of a record's text is its end."""
     head = _FREE_TEXT.match(record)
     if head is None:
         return True
     if head["message"]:
-        return size_bytes - head.end() >= int(head["total"]) - _MESSAGE_OVERHEAD_BYTES
+        return not _count_missing_bytes(record, size_bytes)
     return zone in record or size_bytes - head.end() > _MAX_GID_BYTES
