@@ -16,6 +16,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Generator, Iterable
+from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
@@ -34,7 +35,8 @@ from holdfast.proxy.protocol.catalog_queries import (
     build_definitions_query,
     build_versions_query,
 )
-from holdfast.proxy.protocol.stateful_objects import Definition, Hazards, HazardsBuilder
+from holdfast.proxy.protocol.stateful_objects import LOCKED_MARK, TOO_LARGE_MARK, Definition, Hazards, HazardsBuilder
+from holdfast.system.cpu_budget import CpuBudget
 
 log = structlog.get_logger(__name__)
 
@@ -44,6 +46,10 @@ _OBJECTS_PER_CHECK: Final = 1000
 """Checks that cover more relations and routines are proportionally less frequent."""
 _COMPLETE_READ_PAUSE_FACTOR: Final = 20
 """The pause after a complete read, relative to its duration, so that a changing schema is mostly checked by name."""
+KEYS_MAX: Final = 500_000
+"""Limit on the distinct words of a database's source texts. Each takes about 300 bytes."""
+_ALWAYS_ALLOWED_KEYS: Final = 200
+"""New words that one text may add beyond that limit, so that ordinary functions are still examined."""
 
 VersionSteps = Generator[inspection.InspectionRequest, m.ErrorReport | None, CatalogVersion]
 _Steps = Generator[inspection.InspectionRequest, m.ErrorReport | None, m.ErrorReport | None]
@@ -74,6 +80,8 @@ class CatalogCache(CatalogCheckSchedule):
         """True from the start of a periodic check that is late, as after an idle time, until one has succeeded."""
         self._standby_connections: WeakSet[ServerConnection] = WeakSet()
         self._builder = HazardsBuilder()
+        self._cpu_budget = CpuBudget()
+        self._has_logged_omission = False
         self._versions: dict[bytes, _Version] = {}
         self._read_s: dict[bytes, float] = {}  # when each version was requested
         self._change_count = self._installed_count = 0
@@ -255,10 +263,19 @@ class CatalogCache(CatalogCheckSchedule):
                 for referring in self._builder.find_referring(name):
                     changed.setdefault(referring, self._versions[referring])
         definitions: dict[bytes, list[Definition]] = {name: [] for name in changed if changed[name].definitions}
+        new_keys: set[bytes] = set()
+
+        def receive(row: inspection.InspectionRow) -> None:
+            name, _, _, source = row
+            definitions[name].append(self._analyze(row, new_keys))
+            if LOCKED_MARK in source:  # no version matches this one, so the name will be read again
+                changed[name] = changed[name]._replace(definitions=LOCKED_MARK)
+                self._forget_complete_read()
+
         if definitions:
             # Rows are analyzed as they arrive, so that a large catalog does not stall the proxy.
             query = build_definitions_query(definitions, is_for_routing=self.is_for_routing)
-            error = yield from inspection.run_request(query, lambda row: definitions[row[0]].append(Definition(*row)))
+            error = yield from inspection.run_request(query, receive)
             if error is not None:
                 return error
         for name, version in changed.items():
@@ -275,6 +292,26 @@ class CatalogCache(CatalogCheckSchedule):
                 self._versions[name] = version
                 self._read_s[name] = read_s
         return None
+
+    def _analyze(self, row: inspection.InspectionRow, new_keys: set[bytes]) -> Definition:
+        """Analyze a row within the limits of time and memory. ``new_keys`` collects the words that this read adds."""
+        name, key, used, source = row
+        if not source:
+            return Definition(*row)
+        definition = None if TOO_LARGE_MARK in source else self._cpu_budget.run(partial(Definition, *row[:3]), source)
+        if definition is not None:
+            known = self._builder.used_keys
+            added = [word for word in definition.dependencies if word not in new_keys and word not in known]
+            if len(added) <= _ALWAYS_ALLOWED_KEYS or len(known) + len(new_keys) + len(added) <= KEYS_MAX:
+                new_keys.update(added)
+                return definition
+        if not self._has_logged_omission:
+            self._has_logged_omission = True
+            effect = "this and any further object that is too large or complex is assumed to change session state"
+            log.warning(
+                "catalog.not_examined", database=self._database, name=name.decode(errors="replace"), effect=effect
+            )
+        return Definition(name, key, used, TOO_LARGE_MARK)
 
     def _charge_excess(self, object_count: int, is_periodic: bool) -> None:
         excess = object_count / _OBJECTS_PER_CHECK - 1

@@ -12,10 +12,19 @@ from typing import Final
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
 from holdfast.proxy.protocol.inspection import build_statement, build_transaction
 from holdfast.proxy.protocol.server_dependence import DEPENDENCE_SQL, FUNCTIONS_RATED_BY_TEXT
+from holdfast.proxy.protocol.stateful_objects import LOCKED_MARK, TOO_LARGE_MARK
 
 LAST_BUILTIN_OID: Final = 16383
 """Objects created after initdb have higher OIDs (FirstNormalObjectId)."""
 OID_MAX: Final = 2**32 - 1
+
+SOURCE_BYTES_MAX: Final = 512 * 1024
+_OWNER_BYTES_MAX: Final = 32 * 1024**2
+"""Limit on the source texts of one owner's functions in one read."""
+_READ_BYTES_MAX: Final = 64 * 1024**2
+_TREE_BYTES_MAX: Final = 16 * 1024**2
+"""Limit on a stored expression, which is many times larger than its text."""
+_TOO_LARGE: Final = f"'{TOO_LARGE_MARK.decode()}'"
 
 CATALOG_SETTINGS: Final = b"".join(
     build_statement(f"SET LOCAL {assignment}")
@@ -74,18 +83,38 @@ _CHANGED_SQL: Final = """
   ) AS parts WHERE age(xmin) BETWEEN 0 AND age($5::xid)))"""
 _SHOW_HORIZON: Final = build_statement("SELECT pg_snapshot_xmin(pg_current_snapshot())::xid::text")
 
+_POLICY_TEXT: Final = "concat_ws(';', pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))"
+
+
+def _deparse(text: str, *trees: str) -> str:
+    """Return SQL for the ``text`` of the current catalog row, if its ``trees`` call one of the built-in functions."""
+    size = " + ".join(f"coalesce(octet_length({tree}::text)::int8, 0)" for tree in trees)
+    return f"""CASE WHEN {size} > {_TREE_BYTES_MAX} THEN {_TOO_LARGE}
+      WHEN concat({", ".join(trees)}) !~ (TABLE pattern) THEN NULL
+      WHEN (tableoid, oid) IN (TABLE locked) THEN '{LOCKED_MARK.decode()}' ELSE {text} END"""
+
+
 # pg_depend has no entries for built-in functions, so stored expressions are searched for their OIDs. Only those
 # that match are deparsed, because deparsing locks the relations. C functions have no source: those named like
 # set_limit count as setters. The listed trigger functions are the CASCADE, SET NULL and SET DEFAULT of foreign keys.
-_DEFINITIONS_SQL: Final = """
+# octet_length reads no TOAST data. Where a total is limited, the smallest texts are read.
+_DEFINITIONS_SQL: Final = f"""
 WITH builtin AS (
-  SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid::int8 < 16384 AND proname = ANY ('{
+  SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid::int8 < 16384 AND proname = ANY ('{{
     set_config, setseed, currval, lastval, ts_stat, ts_rewrite, pg_advisory_lock, pg_advisory_lock_shared,
     pg_try_advisory_lock, pg_try_advisory_lock_shared, pg_advisory_xact_lock, pg_advisory_xact_lock_shared,
     pg_try_advisory_xact_lock, pg_try_advisory_xact_lock_shared, pg_advisory_unlock, pg_advisory_unlock_shared,
     pg_advisory_unlock_all, query_to_xml, table_to_xml, schema_to_xml, database_to_xml, query_to_xml_and_xmlschema,
-    table_to_xml_and_xmlschema, schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema%(functions)s}')
+    table_to_xml_and_xmlschema, schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema%(functions)s}}')
 ), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
+), locked AS MATERIALIZED (
+  SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = ANY (ARRAY(
+    SELECT relation FROM pg_lock_status() WHERE mode = 'AccessExclusiveLock'
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))
+), routines AS (
+  SELECT tableoid, *, octet_length(prosrc) <= {SOURCE_BYTES_MAX} AND sum(octet_length(prosrc))
+      OVER (PARTITION BY proowner ORDER BY octet_length(prosrc), oid) <= {_OWNER_BYTES_MAX} AS fits
+    FROM pg_proc WHERE proname = ANY ($1::name[]) AND oid::int8 >= 16384
 ), relations AS (
   SELECT tableoid AS class, oid, relname, relkind, relpersistence FROM pg_class
   WHERE relname = ANY ($1::name[]) AND oid::int8 >= 16384 AND relkind NOT IN (%(ignored_kinds)s)
@@ -94,42 +123,42 @@ WITH builtin AS (
       CASE (SELECT lanname FROM pg_language l WHERE l.oid = prolang)
         WHEN 'internal' THEN (SELECT min(call) FROM builtin b WHERE b.prosrc = p.prosrc)
         WHEN 'c' THEN CASE WHEN provolatile = 'v' AND proname ~ '(^|_)(re)?set(_|$)' AND proname !~ '^pg_stat_'
-          THEN 'reset' END ELSE prosrc END,
+          THEN 'reset' END ELSE CASE WHEN fits THEN prosrc ELSE {_TOO_LARGE} END END,
       CASE WHEN prokind = 'a' THEN (SELECT min(call) FROM pg_aggregate JOIN builtin b
         ON b.oid IN (aggtransfn, aggfinalfn, aggmtransfn, aggminvtransfn, aggmfinalfn) WHERE aggfnoid = p.oid) END,
-      CASE WHEN prosqlbody::text ~ (TABLE pattern) THEN pg_get_function_sqlbody(oid) END,
-      CASE WHEN proargdefaults::text ~ (TABLE pattern) THEN pg_get_expr(proargdefaults, 0) END)
-    FROM pg_proc p WHERE proname = ANY ($1::name[]) AND oid::int8 >= 16384
+      {_deparse("pg_get_function_sqlbody(oid)", "prosqlbody")},
+      {_deparse("pg_get_expr(proargdefaults, 0)", "proargdefaults")})
+    FROM routines p
   UNION ALL SELECT relname, relname || suffix, part.class, part.oid, body FROM relations c, LATERAL (
     SELECT '', c.class, c.oid, CASE WHEN relpersistence = 'u' AND relkind = 'r' THEN 'unlogged' END
     UNION ALL SELECT '=', 0, 0, 'holdfast_remote' WHERE relkind = 'f'
     UNION ALL SELECT '=', c.class, indexrelid, NULL FROM pg_index WHERE indrelid = c.oid
     UNION ALL SELECT CASE ev_type WHEN '1' THEN '' ELSE '=' END, tableoid, oid,
-        CASE WHEN ev_action::text || ev_qual::text ~ (TABLE pattern) THEN pg_get_ruledef(oid) END
+        {_deparse("pg_get_ruledef(oid)", "ev_action", "ev_qual")}
       FROM pg_rewrite WHERE ev_class = c.oid%(rule_condition)s
     UNION ALL SELECT '=', 0, 0, 'update pg_settings' FROM pg_rewrite
-      WHERE ev_class = c.oid AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
+      WHERE ev_class = c.oid AND CASE WHEN octet_length(ev_action::text) <= {_TREE_BYTES_MAX}
+        THEN strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0 END
     UNION ALL SELECT '=', tableoid, oid,
-        CASE WHEN tgqual::text ~ (TABLE pattern) THEN replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ') END
+        {_deparse("replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ')", "tgqual")}
       FROM pg_trigger WHERE tgrelid = c.oid
-    UNION ALL SELECT '', tableoid, oid, CASE WHEN concat(polqual, polwithcheck) ~ (TABLE pattern)
-        THEN concat_ws(';', pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) END
+    UNION ALL SELECT '', tableoid, oid, {_deparse(_POLICY_TEXT, "polqual", "polwithcheck")}
       FROM pg_policy WHERE polrelid = c.oid
-    UNION ALL SELECT '=', tableoid, oid, CASE WHEN adbin::text ~ (TABLE pattern) THEN pg_get_expr(adbin, adrelid) END
+    UNION ALL SELECT '=', tableoid, oid, {_deparse("pg_get_expr(adbin, adrelid)", "adbin")}
       FROM pg_attrdef WHERE adrelid = c.oid
-    UNION ALL SELECT '=', tableoid, oid, CASE WHEN conbin::text ~ (TABLE pattern) THEN pg_get_expr(conbin, conrelid) END
+    UNION ALL SELECT '=', tableoid, oid, {_deparse("pg_get_expr(conbin, conrelid)", "conbin")}
       FROM pg_constraint WHERE conrelid = c.oid
   ) AS part (suffix, class, oid, body)
   UNION ALL SELECT typname, typname, part.* FROM pg_type t, LATERAL (
-    SELECT t.tableoid, t.oid, CASE WHEN typdefaultbin::text ~ (TABLE pattern) THEN typdefault END
-    UNION ALL SELECT tableoid, oid, CASE WHEN conbin::text ~ (TABLE pattern) THEN pg_get_expr(conbin, 0) END
+    SELECT t.tableoid, t.oid, {_deparse("typdefault", "typdefaultbin")}
+    UNION ALL SELECT tableoid, oid, {_deparse("pg_get_expr(conbin, 0)", "conbin")}
       FROM pg_constraint WHERE contypid = t.oid
   ) AS part WHERE typname = ANY ($1::name[]) AND t.oid::int8 >= 16384 AND typtype IN ('d', 'r', 'm')
   UNION ALL SELECT '', * FROM (
     SELECT ' ' || oprname, tableoid, oid, (SELECT call FROM builtin b WHERE b.oid = oprcode) FROM pg_operator
     UNION ALL SELECT coalesce(typname::text, ''), k.tableoid, k.oid, (SELECT call FROM builtin b WHERE b.oid = castfunc)
       FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid::int8 >= 16384
-    UNION ALL SELECT unnest('{create,alter,drop,grant,revoke,refresh}'::text[]), tableoid, oid, NULL
+    UNION ALL SELECT unnest('{{create,alter,drop,grant,revoke,refresh}}'::text[]), tableoid, oid, NULL
       FROM pg_event_trigger WHERE evtname <> 'holdfast_subscriptions'
   ) AS unnamed WHERE oid >= 16384 AND '' = ANY ($1::name[])
 ), uses AS (
@@ -146,7 +175,9 @@ WITH builtin AS (
       AND (deptype = 'n' AND classid <> 'pg_cast'::regclass OR refclassid::int8 = 'pg_proc'::regclass::int8
         OR classid = 'pg_type'::regclass AND refclassid = classid) OFFSET 0) AS dependencies
 )
-SELECT name::text, key, '', body FROM objects WHERE body <> ''
+SELECT name::text, key, '', CASE WHEN octet_length(body) > {SOURCE_BYTES_MAX} OR sum(octet_length(body))
+    OVER (ORDER BY octet_length(body) ROWS UNBOUNDED PRECEDING) > {_READ_BYTES_MAX} THEN {_TOO_LARGE} ELSE body END
+  FROM objects WHERE body <> ''
 UNION ALL SELECT name, 'holdfast_call_' || oid || '(', key, '' FROM objects WHERE class = 'pg_proc'::regclass
 UNION ALL SELECT name, key, '', 'holdfast_remote' FROM objects WHERE key ~ '^dblink(_exec|_open|_send_query)?[(]'
 UNION ALL SELECT DISTINCT name, key, used, '' FROM uses WHERE used <> ''

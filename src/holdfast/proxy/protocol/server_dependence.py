@@ -82,10 +82,12 @@ UNION ALL SELECT name, key, '', 'holdfast_required' FROM objects
   WHERE body ~* '[[:<:]](version"?[[:space:]]*[(]|current_setting[[:>:]](?![("[:space:]]+''+({_PARAMETERS})''))'
 UNION ALL SELECT name, key, '', 'holdfast_preferred' FROM objects
   WHERE body ~* '[[:<:]](insert|update|delete|merge|truncate|lock)[[:>:]]' OR class = 'pg_proc'::regclass
-    AND (SELECT prosqlbody::text FROM pg_proc p WHERE p.oid = objects.oid) ~ ':commandType [^1]'
+    AND (SELECT prosqlbody::text FROM pg_proc p WHERE p.oid = objects.oid AND strpos(body, 'holdfast_too_large') = 0)
+      ~ ':commandType [^1]'
 UNION ALL SELECT '', '', key, '' FROM objects
   WHERE class = 'pg_operator'::regclass AND key ~ '^ ([<=>]|[<>]=|<>|!?~~?[*]?)$'
-UNION ALL SELECT DISTINCT name, key, used, '' FROM objects o, regexp_matches(CASE class
+UNION ALL SELECT DISTINCT name, key, used, '' FROM objects o, regexp_matches(
+    CASE (CASE WHEN strpos(concat(body), 'holdfast_too_large') = 0 THEN class END)
       WHEN 'pg_rewrite'::regclass THEN (SELECT ev_action::text FROM pg_rewrite WHERE oid = o.oid)
       WHEN 'pg_policy'::regclass THEN (SELECT polqual::text FROM pg_policy WHERE oid = o.oid)
       WHEN 'pg_constraint'::regclass THEN (SELECT conbin::text FROM pg_constraint WHERE oid = o.oid)

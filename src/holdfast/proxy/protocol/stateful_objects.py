@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, KeysView, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 from functools import lru_cache
@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.core.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
-from holdfast.core.sql.read_only_transactions import rate_code
+from holdfast.core.sql.read_only_transactions import PrimaryNeed, rate_code
 from holdfast.core.sql.script import analyze, extract_code, has_body, strip_comments
 from holdfast.proxy.protocol.server_dependence import NEED_BY_MARK, SERVER_IDENTITY_KEYS
 
@@ -39,6 +39,10 @@ class StateChangeRisk(IntEnum):
 NOTIFIES: Final = StateChangeRisk.POSSIBLE
 WRITES_REMOTELY: Final = StateChangeRisk.LIKELY
 """The ratings in `Hazards.untracked`."""
+
+TOO_LARGE_MARK: Final = b"holdfast_too_large"
+LOCKED_MARK: Final = b"holdfast_locked"
+"""Parts of a source text that stand for code that was not read. Such an object is assumed to have every effect."""
 
 _NOTIFY: Final = re.compile(rb"\b(?:pg_)?notify\b")
 _LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
@@ -360,6 +364,15 @@ class _Effect(Enum):
     READS_SEQUENCES = auto()
 
 
+_EVERY_EFFECT: Final = {
+    _Effect.STATE: StateChangeRisk.OPAQUE,
+    _Effect.HIDES_WARNINGS: StateChangeRisk.POSSIBLE,
+    _Effect.PRIMARY_ONLY: StateChangeRisk(PrimaryNeed.REQUIRED),
+    _Effect.UNTRACKED: WRITES_REMOTELY,
+    _Effect.READS_SEQUENCES: StateChangeRisk.POSSIBLE,
+}
+
+
 class Definition:
     """The analysis of a row with an object's key, and either the key of an object that it uses or its source text."""
 
@@ -375,6 +388,9 @@ class Definition:
         self.has_handler = False
         if source in NEED_BY_MARK:
             self.ratings[_Effect.PRIMARY_ONLY] = StateChangeRisk(NEED_BY_MARK[source])
+        elif TOO_LARGE_MARK in source or LOCKED_MARK in source:
+            self.ratings = dict(_EVERY_EFFECT)
+            self.has_handler = True
         elif source:
             self._analyze(_strip_comments(source))
 
@@ -419,6 +435,10 @@ class HazardsBuilder:
         self._dependents: dict[bytes, set[Definition]] = {}
         self._spellings: dict[bytes, set[bytes]] = {}  # the names that differ from their key
         self._sources: set[Definition] = set()
+
+    @property
+    def used_keys(self) -> KeysView[bytes]:
+        return self._dependents.keys()
 
     def add(self, name: bytes, definitions: Sequence[Definition]) -> None:
         """Set or replace the definitions of a name."""

@@ -1,0 +1,67 @@
+"""Objects that the proxy cannot examine count as stateful, and do not keep it from examining the others."""
+
+from __future__ import annotations
+
+import time
+
+import psycopg
+import pytest
+
+from holdfast.proxy.pool import catalog
+from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
+from tests.integration.proxy.test_session_state import SET, Connect, connect, get_catalog, install, pooled
+from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.fixtures import with_oldest_and_newest
+from tests.support.proxy.servers import Server
+
+__all__ = ["connect", "pooled"]
+pytestmark = pytest.mark.live
+
+ORDINARY = f"create function enter() returns text return {SET}; create function one() returns int return 1;"
+WORDS = "(select string_agg({}, '') from generate_series(1, 15000) i)"
+
+
+@pytest.mark.parametrize(
+    "body_sql",
+    [
+        "repeat('select 1;', 1000000)",
+        WORDS.format("'execute v' || i || '; v' || i || ' := 1;'"),
+        WORDS.format("' w' || i"),
+    ],
+    ids=["large", "slow", "many words"],
+)
+async def test_function_beyond_a_bound_counts_as_stateful(
+    pooled: Cluster, shared_primary: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch, body_sql: str
+) -> None:
+    if "' w'" in body_sql:
+        monkeypatch.setattr(catalog, "KEYS_MAX", 10_000)
+    install(
+        shared_primary,
+        f"{ORDINARY} set check_function_bodies = off; do $$ begin "
+        f"execute format('create function flood() returns void language sql as %L', {body_sql}); end $$",
+    )
+    began_s = time.thread_time()
+    assert await fetch(await connect(), "select one()") == 1
+    await until(lambda: get_catalog(pooled).is_loaded)
+    assert time.thread_time() - began_s < 3
+    risks = get_catalog(pooled).hazards.risks
+    assert risks[b"flood("] is StateChangeRisk.OPAQUE
+    assert risks[b"enter("] is StateChangeRisk.LIKELY
+    assert b"one(" not in risks
+
+
+@with_oldest_and_newest
+async def test_locked_view_counts_as_stateful_until_it_can_be_read(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, f"{ORDINARY} create view guarded as select set_config('my.a', 'a', true)")
+    client = await connect()
+    async with await psycopg.AsyncConnection.connect(
+        host=str(shared_primary.home), port=shared_primary.port, user="postgres", dbname="app"
+    ) as locker:
+        await locker.execute("lock state.guarded")
+        assert await fetch(client, "select one()") == 1
+        risks = get_catalog(pooled).hazards.risks
+        assert (risks[b"guarded"], risks[b"enter("]) == (StateChangeRisk.OPAQUE, StateChangeRisk.LIKELY)
+    await fetch(client, "select 1 as guarded")
+    assert b"guarded" not in get_catalog(pooled).hazards.risks
