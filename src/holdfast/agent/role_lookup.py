@@ -40,14 +40,16 @@ from holdfast.postgres.session import SuperuserSession
 _ROLE_QUERY: Final = """
 WITH RECURSIVE wanted AS (SELECT *, xmin AS row_version FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
      groups (id) AS (SELECT oid FROM wanted UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
-SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
+SELECT CASE WHEN octet_length(rolpassword) <= 8192 THEN rolpassword END,
+       extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
        ARRAY(SELECT datname::text FROM pg_database d WHERE NOT has_database_privilege(wanted.oid, d.oid, 'CONNECT')),
        ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn),
        pg_conf_load_time()::text,
        CASE WHEN rolconnlimit = -1 AND NOT pg_is_in_recovery()
              AND NOT EXISTS (SELECT FROM pg_database WHERE datconnlimit >= 0)
              AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)
-                                AND setconfig::text ~* '[{,"](role|session_authorization|seed|[a-z_]*libraries)=')
+               AND CASE WHEN pg_column_compression(setconfig) IS NOT NULL OR pg_column_size(setconfig) > 8192 THEN true
+                   ELSE setconfig::text ~* '[{,"](role|session_authorization|seed|[a-z_]*libraries)=' END)
             THEN concat_ws(':', oid, row_version, (SELECT sum(hashoid(id)) FROM groups),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_database),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)))
@@ -58,6 +60,8 @@ SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_g
 
 The last two columns form the login version. A database's row changes with its first login trigger. There is no version
 under a connection limit, towards which an idle connection would count, or with a default that a reset does not restore.
+Large defaults count as such without being read, because any role can make its own as large as it likes.
+Before PostgreSQL 18, that also applies to its password, which then counts as absent.
 """
 _LOOKUP_QUERY: Final = f"""
 SELECT * FROM (SELECT coalesce(json_agg(rule)::text, '[]') FROM ({RULES_QUERY}) rule) rules

@@ -7,10 +7,12 @@ It runs fixed catalog and control statements only. Whatever plans, reads or writ
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from psycopg.conninfo import conninfo_to_dict
 
+from holdfast.postgres.login_check import require_unlocked
 from holdfast.postgres.session import SUPERUSER_SETTINGS, Connection, SuperuserSession, connect
 
 if TYPE_CHECKING:
@@ -23,8 +25,13 @@ async def connect_admin(dsn: str, settings: Mapping[str, str] | None = None, **k
 
 
 def new_admin_session(instance: Instance, database: str, **options: Any) -> SuperuserSession:
-    """Return a session of the agent, which the caller must close. ``options`` go to `Instance.new_session`."""
-    return instance.new_session(database=database, **options)
+    """Return a session of the agent, which the caller must close. ``options`` go to `Instance.new_session`.
+
+    Its statements fail while the database is locked against logins, as its owner can arrange for any length of time.
+    """
+    session = instance.new_session(database=database, **options)
+    session.before_login = partial(require_unlocked, instance, database)
+    return session
 
 
 def build_admin_session(dsn: str, settings: Mapping[str, str], deadline_ms: int) -> SuperuserSession:

@@ -10,7 +10,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
-from functools import partial
 from typing import Final
 
 import psutil
@@ -24,7 +23,7 @@ from holdfast.core.model.session_options import SERVER_DEFAULT
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
-from holdfast.postgres.session import APPLICATION_NAME, DATABASE, SuperuserSession
+from holdfast.postgres.session import APPLICATION_NAME, DATABASE, NoResponseError, SuperuserSession
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
@@ -50,6 +49,8 @@ SESSION_SETTINGS: Final = {
     "enable_seqscan": "off",
     "max_parallel_workers_per_gather": "0",
 }
+_SEARCHED_BYTES_MAX: Final = 4 * 1024**2
+"""Size of all source texts above which a database counts as having stateful code, because clients await the search."""
 _CACHED_VERSIONS_MAX: Final = 1000
 _EXIT_POLL_RANGE_S: Final = (0.005, 0.05)
 
@@ -73,7 +74,8 @@ SELECT pg_get_object_address('database', ARRAY[%s], '{{}}')"""
 _OIDS_QUERY: Final = "SELECT oid FROM pg_database WHERE %s IN ('', datname::text)"
 _OWN_BACKENDS_QUERY: Final = f"""
 SELECT 1 FROM pg_stat_activity
- WHERE application_name = '{APPLICATION_NAME}' AND datname <> current_database() AND %s IN ('', datname::text)"""
+ WHERE application_name = '{APPLICATION_NAME}' AND usename = session_user
+   AND datname <> current_database() AND %s IN ('', datname::text)"""
 _HIDES_WARNINGS_QUERY: Final = """
 SELECT 1 FROM pg_file_settings WHERE lower(name) = 'client_min_messages' AND setting ~* 'error|fatal|panic'
 UNION ALL SELECT 1 FROM pg_settings
@@ -138,6 +140,7 @@ WITH calls AS (
 )
 SELECT sample.*, EXISTS (TABLE pg_foreign_table)
   OR NOT (has_function_privilege('public', 3577, 'execute') AND has_function_privilege('public', 5060, 'execute'))
+  OR (SELECT coalesce(sum(octet_length(prosrc)), 0) FROM pg_proc WHERE oid >= 16384) > {_SEARCHED_BYTES_MAX}
   OR EXISTS (SELECT FROM pg_proc WHERE oid >= 16384
     AND oid NOT IN (SELECT evtfoid FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions')
     AND (proname ~ '^dblink' OR CASE WHEN probin IS NULL THEN prosrc ~* '(?p){_SOURCE_PATTERN}'
@@ -182,7 +185,11 @@ class CatalogSampler:
 
     @classmethod
     def for_instance(cls, instance: Instance) -> CatalogSampler:
-        open_session = partial(new_admin_session, instance, settings=SESSION_SETTINGS, is_probe=True)
+        def open_session(database: str) -> SuperuserSession:
+            session = new_admin_session(instance, database, settings=SESSION_SETTINGS, is_probe=True)
+            session.before_login = None  # `_DATABASE_QUERY` has read the locks
+            return session
+
         return cls(instance.get_session, open_session)
 
     async def sample(self, database: str) -> CatalogVersion:
@@ -283,7 +290,10 @@ class CatalogSampler:
     async def _read(self, session: SuperuserSession, database: str, query: str) -> CatalogVersion | None:
         rows = await session.fetch(query, (database,))
         if rows and rows[0][0] not in self._has_stateful_code:
-            rows = await session.fetch(_ANALYSIS_QUERY, (database,))
+            try:
+                rows = await session.fetch(_ANALYSIS_QUERY, (database,))
+            except NoResponseError:  # every further request would wait for the same search
+                return None
             if len(self._has_stateful_code) >= _CACHED_VERSIONS_MAX:
                 self._has_stateful_code.clear()
                 self._accepted_load_times.clear()

@@ -6,16 +6,31 @@ from holdfast.core.model.client_sessions import ActiveSession, StatementId
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import APPLICATION_NAME
 
-_SESSIONS_QUERY = """
+_TEXT_LENGTH_MAX = 16 * 1024
+
+
+def build_query_text_sql(length_max: int) -> str:
+    """Return SQL for the column ``query`` of pg_stat_activity, which can have up to 1 MiB for each session.
+
+    A text may be invalid in this database's encoding, so it is cut only where no character can reach its end.
+    """
+    cut = f"CASE WHEN octet_length(query) > {5 * length_max} THEN left(query, {length_max}) END"
+    return f"coalesce({cut}, query, '')"
+
+
+# Any role can fill the lock table, so it is read at most once.
+_SESSIONS_QUERY = f"""
+WITH waits AS MATERIALIZED (SELECT pid, waitstart FROM pg_locks WHERE NOT granted)
 SELECT pid, backend_start::text, query_start::text, coalesce(usename, ''), coalesce(datname, ''), application_name,
        coalesce(host(client_addr), 'local'), state = 'active' OR state LIKE 'fastpath%%',
        greatest(0, 1000 * extract(epoch FROM clock_timestamp()
                    - CASE WHEN state LIKE 'idle%%' THEN state_change ELSE query_start END))::bigint,
-       backend_xid IS NOT NULL, coalesce(lower(wait_event) = 'syncrep', false), query,
+       backend_xid IS NOT NULL, coalesce(lower(wait_event) = 'syncrep', false),
+       {build_query_text_sql(_TEXT_LENGTH_MAX)},
        CASE WHEN wait_event_type = 'Lock' THEN pg_blocking_pids(pid) END,
        CASE WHEN wait_event_type = 'Lock' THEN (
            SELECT greatest(0, 1000 * extract(epoch FROM clock_timestamp() - min(waitstart)))::bigint
-             FROM pg_locks WHERE pg_locks.pid = a.pid AND NOT granted) END
+             FROM waits WHERE waits.pid = a.pid) END
   FROM pg_stat_activity a
  WHERE backend_type = 'client backend' AND state <> 'idle' AND state <> 'disabled' AND query_start IS NOT NULL
    AND NOT (application_name = %s AND usename = session_user)

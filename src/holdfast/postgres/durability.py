@@ -5,24 +5,26 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
+from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.findings import NOT_EXAMINED, UNLOGGED_TABLES, Finding, Severity, limit_findings
 from holdfast.core.model.inventory import format_names
-from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
+from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.catalog_files import list_unlogged_files
+from holdfast.postgres.function_scan import RISK_DETAIL, FunctionScanner
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import (
+    FIRST_UNLOGGED_QUERY,
     UNLOGGED_DATABASES_QUERY,
-    UNLOGGED_QUERY,
     list_unlogged_relations,
 )
-from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
+from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, TRIGGER_NAME
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
 
@@ -38,12 +40,27 @@ _SETTINGS_QUERY: Final = "SELECT name, setting, coalesce(sourcefile, source) FRO
 _FILE_SETTINGS_QUERY: Final = """
 SELECT lower(setting), sourcefile FROM pg_file_settings WHERE lower(name) = 'synchronous_commit' ORDER BY seqno
 """
-_ROLE_DEFAULTS_QUERY: Final = """
+_COMPRESSED_DEFAULTS_BYTES_MAX: Final = 16 * 1024
+"""Limit on the stored size of one role's compressed defaults, which can expand to 256 times as much."""
+_PLAIN_DEFAULTS_BYTES_MAX: Final = 1024**2
+# Any role can set its own defaults to texts of any size, in every database. A row without a setting was not examined.
+# The first row of every role precedes any second one.
+_ROLE_DEFAULTS_QUERY: Final = f"""
+WITH sized AS (
+  SELECT *, sum(pg_column_size(setconfig)::int8 * CASE WHEN pg_column_compression(setconfig) IS NULL THEN 1
+                ELSE {_PLAIN_DEFAULTS_BYTES_MAX // _COMPRESSED_DEFAULTS_BYTES_MAX} END)
+              OVER (PARTITION BY setrole, CASE setrole WHEN 0 THEN setdatabase END
+                    ORDER BY pg_column_size(setconfig), setdatabase) <= {_PLAIN_DEFAULTS_BYTES_MAX} AS fits
+    FROM pg_db_role_setting
+), found AS (
+  SELECT setrole, setdatabase, setting FROM sized, unnest(CASE WHEN fits THEN setconfig END) AS setting
+   WHERE setting LIKE 'synchronous_commit=%' AND setting !~* '=(on|true|yes|1|remote_apply)$'
+  UNION ALL SELECT setrole, setdatabase, NULL FROM sized WHERE NOT fits
+)
 SELECT coalesce('role ' || quote_ident(rolname), 'all roles') || coalesce(' in database ' || quote_ident(datname), ''),
        setrole = 0 AND setdatabase = 0, setting
-  FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
-       unnest(setconfig) AS setting
- WHERE setting ILIKE 'synchronous_commit=%' ORDER BY 1
+  FROM found LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
+ ORDER BY row_number() OVER (PARTITION BY setrole, setting IS NULL ORDER BY setdatabase), 2 DESC, 1 LIMIT 1000
 """
 _SUBSCRIPTIONS_QUERY: Final = """
 SELECT quote_ident(subname), datname, subsynccommit FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
@@ -54,7 +71,6 @@ SELECT FROM pg_subscription
  WHERE subenabled AND (subname, pg_get_userbyid(subowner)) <> ('holdfast_upgrade', 'postgres'))
 """
 """Without an enabled subscription, feedback is suspended. A major upgrade refuses all commands on subscriptions."""
-_UNLOCKED_QUERY: Final = f"SELECT 1 FROM pg_database WHERE datname = %s AND {HAS_NO_LOGIN_LOCK}"
 _EXTENSION_SETTINGS_QUERY: Final = """
 SELECT name FROM unnest(ARRAY['pglogical.synchronous_commit', 'spock.synchronous_commit']) AS name
  WHERE current_setting(name, true) = 'off' AND EXISTS (SELECT FROM pg_replication_origin WHERE roname !~ '^pg_')
@@ -62,16 +78,19 @@ SELECT name FROM unnest(ARRAY['pglogical.synchronous_commit', 'spock.synchronous
 """These extensions have apply workers of their own. A server that only publishes has no replication origin."""
 _DATABASES_QUERY: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
 _UNLOGGED_FILES_QUERY: Final = f"SELECT 1 FROM ({UNLOGGED_DATABASES_QUERY.replace('%', '%%')}) d WHERE datname = %s"
-_FUNCTIONS_QUERY: Final = """
-SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce(array_to_string(proconfig, ';'), ''),
-       EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
-  FROM pg_proc p,
-       concat(prosrc, CASE WHEN prosqlbody IS NOT NULL THEN replace(pg_get_function_sqlbody(p.oid), '::text', '') END)
-         AS body
- WHERE p.oid >= 16384 AND concat(body, proconfig) ~* 'synchronous_commit|client_min_messages' ORDER BY 1 LIMIT 1000
-"""
 _EXTERNAL_SOURCE: Final = "a change outside Holdfast"
-_RISK_DETAIL: Final = "Acknowledged commits can be lost in a crash or failover."
+_FAILED_SCANS_MIN: Final = 3
+"""Consecutive failures from which a database is reported as not examined. Fewer are normal on a busy host."""
+
+
+@dataclass(slots=True)
+class _Database:
+    """The results of the scans of one database."""
+
+    scanner: FunctionScanner = field(default_factory=FunctionScanner)
+    function_findings: list[Finding] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
+    failed_scans: int = 0
 
 
 class DurabilityCheck:
@@ -84,8 +103,8 @@ class DurabilityCheck:
         self._previous_subscriptions: list[tuple[Any, ...]] = []
         self._with_trigger: list[str] = []
         """The databases that had the subscription trigger; the one that was checked longest ago comes first."""
-        self._by_database: dict[str, list[Finding]] = {}
-        """Findings about functions and tables; the database that was scanned longest ago comes first."""
+        self._by_database: dict[str, _Database] = {}
+        """The database that was scanned longest ago comes first."""
         self._current_scans: set[str] = set()
         self.has_new_databases = False
         """True while this primary has databases that it has never scanned. Each check scans one of them."""
@@ -124,14 +143,10 @@ class DurabilityCheck:
         findings += await self._check_standbys(names)
         findings += await self._check_subscriptions()
         findings += await self._check_subscription_trigger()
-        for scope, is_global, setting in await session.fetch(_ROLE_DEFAULTS_QUERY):
-            if scan_settings(setting.encode()) & SKIPS_WAIT:
-                severity = Severity.ALARM if is_global else Severity.WARNING
-                hint = "If this is not intended, reset it with ALTER ROLE or ALTER DATABASE and reconnect the sessions."
-                message = f"{setting} is the default for {scope}"
-                findings.append(Finding("durability_opt_out", severity, message, _RISK_DETAIL, hint))
+        findings += await self._check_role_defaults()
         await self._scan_next_database(rescan=scan_functions)
-        return findings + [finding for current in self._by_database.values() for finding in current]
+        findings += [finding for name in sorted(self._by_database) for finding in self._by_database[name].findings]
+        return limit_findings(findings)
 
     async def list_unlogged_tables(self) -> list[str]:
         """Scan every database now, because the findings can be old or incomplete. Raises `PostgresError`."""
@@ -157,6 +172,23 @@ class DurabilityCheck:
             return [Finding("setting_overridden", Severity.WARNING, message, hint=hint)]
         return []
 
+    async def _check_role_defaults(self) -> list[Finding]:
+        findings = []
+        omitted = []
+        for scope, is_global, setting in await self._instance.get_session("durability").fetch(_ROLE_DEFAULTS_QUERY):
+            if setting is None:
+                omitted.append(scope)
+                continue
+            severity = Severity.ALARM if is_global else Severity.WARNING
+            hint = "If this is not intended, reset it with ALTER ROLE or ALTER DATABASE and reconnect the sessions."
+            message = f"{setting} is the default for {scope}"
+            findings.append(Finding("durability_opt_out", severity, message, RISK_DETAIL, hint))
+        if omitted:
+            message = "some defaults of roles or databases were not examined"
+            detail = f"They are too large, and may lower synchronous_commit: {format_names(omitted)}."
+            findings.append(Finding(NOT_EXAMINED, Severity.WARNING, message, detail))
+        return findings
+
     async def _check_standbys(self, names: str) -> list[Finding]:
         """Report what two consecutive checks find; a quorum change or a disconnecting standby looks the same once."""
         current = []
@@ -165,7 +197,7 @@ class DurabilityCheck:
         for name, address in await self._instance.get_session("durability").fetch(IMPOSTORS_QUERY):
             message = f'a replication client at {address} uses the name of synchronous standby "{name}"'
             hint = "Give the client another application_name; PostgreSQL counts it towards the quorum."
-            current.append(Finding("impostor_standby", Severity.ALARM, message, _RISK_DETAIL, hint))
+            current.append(Finding("impostor_standby", Severity.ALARM, message, RISK_DETAIL, hint))
         previous = self._unconfirmed
         self._unconfirmed = current
         return [finding for finding in current if finding in previous]
@@ -214,9 +246,8 @@ class DurabilityCheck:
     async def _has_trigger(self, database: str) -> bool | None:
         """Return None if the database cannot be queried now."""
         with suppress(PostgresError):
-            if await self._instance.get_session("durability").fetch(_UNLOCKED_QUERY, (database,)):
-                async with aclosing(new_admin_session(self._instance, database, is_probe=True)) as session:
-                    return bool(await session.fetch(HAS_TRIGGER_QUERY))
+            async with aclosing(new_admin_session(self._instance, database, is_probe=True)) as session:
+                return bool(await session.fetch(HAS_TRIGGER_QUERY))
         return None
 
     async def _scan_next_database(self, *, rescan: bool) -> None:
@@ -227,26 +258,34 @@ class DurabilityCheck:
         if not names or (names == known.keys() and not rescan):
             return
         database = min(names - known.keys(), default=None) or next(iter(known))
-        findings = await self._scan_database(database)
+        state = known.get(database) or _Database()
+        await self._scan_database(database, state)
         known.pop(database, None)
-        known[database] = findings
+        known[database] = state
         self._current_scans.add(database)
         self.has_new_databases = len(names) > len(known)
 
-    async def _scan_database(self, database: str) -> list[Finding]:
-        """Return a database's findings. If it cannot be queried, its files show whether it has unlogged tables."""
-        findings = [finding for finding in self._by_database.get(database, []) if finding.code != UNLOGGED_TABLES]
-        session = new_admin_session(self._instance, database, is_probe=True)
+    async def _scan_database(self, database: str, state: _Database) -> None:
+        """Update ``state``. If the database cannot be queried, its files show whether it has unlogged tables."""
+        session = new_admin_session(self._instance, database, settings=NO_LOCK_WAIT, is_probe=True)
+        unlogged = None
+        failure = []
         try:
-            findings = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
-            unlogged = [name for (name,) in await session.fetch(UNLOGGED_QUERY)]
-        except PostgresError:
+            unlogged = [name for (name,) in await session.fetch(FIRST_UNLOGGED_QUERY)]
+            state.function_findings = await state.scanner.scan(session, database)
+            state.failed_scans = 0
+        except HoldfastError as error:
+            state.failed_scans += 1
+            if state.failed_scans >= _FAILED_SCANS_MIN:
+                message = f'the functions in database "{database}" were not examined'
+                failure.append(Finding(NOT_EXAMINED, Severity.WARNING, message, f"The last attempt failed: {error}."))
+        finally:
+            await session.close()
+        if unlogged is None:
             shared = self._instance.get_session("durability")
             has_files = await shared.fetch(_UNLOGGED_FILES_QUERY, (database,), as_superuser=True)
             unlogged = ["their names could not be read"] if has_files else []
-        finally:
-            await session.close()
-        return findings + _describe_unlogged(database, unlogged)
+        state.findings = state.function_findings + failure + _describe_unlogged(database, unlogged)
 
 
 def _read_options(pid: int) -> dict[str, str]:
@@ -259,7 +298,7 @@ def _describe_setting(name: str, value: str, source: str) -> Finding:
         detail = "Without data checksums, a former primary is cloned instead of rewound."
         hint = "Restart PostgreSQL with `holdfast restart --rolling`."
         return Finding("restart_needed", Severity.WARNING, f"{name} is set to '{value}'", detail, hint)
-    detail = f"{_RISK_DETAIL} Source: {source}."
+    detail = f"{RISK_DETAIL} Source: {source}."
     hint = "Remove the setting, then reload or restart PostgreSQL."
     return Finding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 
@@ -269,20 +308,3 @@ def _describe_unlogged(database: str, names: Sequence[str]) -> list[Finding]:
     detail = f"They are empty after a failover, switchover or crash: {format_names(names)}."
     hint = "If this is not intended, use ALTER TABLE ... SET LOGGED."
     return [Finding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if names else []
-
-
-def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -> list[Finding]:
-    findings = []
-    if names := [name for name, body, clauses, _ in rows if scan_settings(f"{body};{clauses}".encode()) & SKIPS_WAIT]:
-        message = f'functions in database "{database}" lower synchronous_commit'
-        detail = f"{_RISK_DETAIL} Functions: {format_names(names)}."
-        findings.append(Finding("durability_opt_out", Severity.WARNING, message, detail))
-    # The operator cannot change the functions of an extension.
-    user_functions = [(name, body) for name, body, _, in_extension in rows if not in_extension]
-    if names := [name for name, body in user_functions if scan_settings(body.encode()) & HIDES_WARNINGS]:
-        message = f'functions in database "{database}" can suppress the warning about a cancelled commit'
-        listed = format_names(names)
-        detail = f"Their callers commit more slowly. They change client_min_messages: {listed}."
-        hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
-        findings.append(Finding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
-    return findings

@@ -38,14 +38,15 @@ SELECT FROM pg_tablespace t, pg_control_system(), pg_ls_dir(CASE spcname WHEN 'p
 _TABLESPACES_QUERY: Final = (
     "SELECT spcname, pg_tablespace_location(oid) FROM pg_tablespace WHERE oid >= 16384 ORDER BY 1"
 )
-UNLOGGED_QUERY: Final = """
+_UNLOGGED_QUERY: Final = """
 SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c
  WHERE oid >= 16384 AND relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (
        SELECT FROM pg_depend JOIN pg_class t ON (t.tableoid, t.oid) = (refclassid, refobjid)
         WHERE (classid, objid) = (c.tableoid, c.oid) AND t.relpersistence = 'u' AND t.relkind = 'r'))
  ORDER BY 1
 """
-"""The part of the inventory that the agent also reads periodically."""
+FIRST_UNLOGGED_QUERY: Final = f"{_UNLOGGED_QUERY} LIMIT 1000"
+"""The part of the inventory that the process of the HA loop reads, for its messages."""
 # pg_publication_namespace does not exist in PostgreSQL 14, but each of its rows depends on its publication and schema.
 _DATABASE_QUERY: Final = f"""
 SELECT json_build_object(
@@ -60,7 +61,7 @@ SELECT json_build_object(
     'subscriptions', ARRAY(
         SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
          WHERE datname = current_database() ORDER BY 1),
-    'unlogged_relations', ARRAY({UNLOGGED_QUERY}),
+    'unlogged_relations', ARRAY({_UNLOGGED_QUERY}),
     'event_triggers', ARRAY(
         SELECT json_build_object('name', evtname, 'mode', evtenabled, 'tags', coalesce(evttags, '{{}}'))
           FROM pg_event_trigger WHERE evtenabled <> 'D' AND evtevent <> 'login'
@@ -100,16 +101,20 @@ async def read_inventory(conninfo: str) -> Inventory:
 
 
 async def list_unlogged_relations(conninfo: str) -> list[str]:
-    """Return ``database.schema.name`` of each unlogged relation, as a superuser. Raises `PostgresError`.
+    """Return ``database.schema.name`` of the unlogged relations, at most 1,000 for each database.
 
-    Only the databases that have one are opened. If one of them accepts no connections, its entry is ``database.*``.
+    This needs a superuser, and raises `PostgresError`. Only the databases that have one are opened. If one of them
+    accepts no connections, its entry is ``database.*``.
     """
     async with _open(conninfo, DATABASE) as fetch:
         rows = await fetch(UNLOGGED_DATABASES_QUERY)
     names = []
     for database, is_open in rows:
-        relations = (await _read_database(conninfo, database)).unlogged_relations if is_open else ("*",)
-        names += [f"{format_name(database)}.{relation}" for relation in relations]
+        relations = [("*",)]
+        if is_open:
+            async with _open(conninfo, database) as fetch:
+                relations = await fetch(FIRST_UNLOGGED_QUERY)
+        names += [f"{format_name(database)}.{relation}" for (relation,) in relations]
     return names
 
 

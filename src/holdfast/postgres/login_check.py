@@ -19,6 +19,7 @@ from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.system.waiting import Wait
 
 _HEADER: Final = struct.Struct("!cI")
+_MESSAGE_BYTES_MAX: Final = 64 * 1024
 _AUTHENTICATION_OK: Final = 0
 _SASL: Final = 10
 _SASL_CONTINUE: Final = 11
@@ -30,6 +31,7 @@ _PARAMETERS: Final = {
     "application_name": APPLICATION_NAME,
     "lc_messages": "C",
     "log_min_messages": "error",  # an obsolete setting of a database causes a warning at each login
+    "client_min_messages": "error",  # that warning quotes the value, which can have any size
     "session_preload_libraries": "",
     "client_encoding": "SQL_ASCII",
 }
@@ -46,6 +48,13 @@ SELECT datname FROM pg_database
  WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND datname ~ '^[ -~]+$' AND {HAS_NO_LOGIN_LOCK}
  ORDER BY oid
 """
+_LOCKED_QUERY: Final = f"SELECT 1 FROM pg_database WHERE datname = %s AND NOT ({HAS_NO_LOGIN_LOCK})"
+
+
+async def require_unlocked(instance: Instance, database: str) -> None:
+    """Raise `PostgresError` unless a login to the database would wait for no lock."""
+    if await instance.get_session("activity", settings=NO_LOCK_WAIT).fetch(_LOCKED_QUERY, (database,)):
+        raise PostgresError(f'could not connect to database "{database}": it or one of its catalogs is locked')
 
 
 async def list_databases(instance: Instance) -> list[str]:
@@ -83,6 +92,8 @@ async def _authenticate(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
             kind, length = _HEADER.unpack(await reader.readexactly(_HEADER.size))
         except EOFError:  # a backend that is ended by a signal sends no error
             return LoginError("08006", "server closed the connection unexpectedly", is_crash=True)
+        if length > _MESSAGE_BYTES_MAX:
+            raise ProtocolViolationError(f"a message of {length} bytes was not examined")
         body = await reader.readexactly(max(0, length - 4))
         if kind == b"E":
             report = messages.read_error_report(body)

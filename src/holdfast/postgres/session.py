@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 import socket
@@ -18,8 +19,10 @@ from psycopg import waiting
 from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import Loader
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.pq.abc import PGresult
 
 from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import shorten
 from holdfast.core.model.session_options import (
     ALLOW_DDL,
     LOGIN_TRIGGER_MAJOR,
@@ -54,6 +57,10 @@ SUPERUSER_SETTINGS = {
     "default_tablespace": "",
     "client_connection_check_interval": "1s",  # an abandoned statement must not keep waiting for a lock
 }
+RESULT_ROWS_MAX = 100_000
+RESULT_BYTES_MAX = 32 * 1024**2
+"""Limits on a result of a `SuperuserSession`, in case its query does not bound what users can write."""
+_ERROR_LENGTH_MAX = 2000
 _FALLBACK_DATABASE = "template1"
 _DATABASE_UNAVAILABLE = re.compile(
     rf'database "{DATABASE}" (does not exist|is not currently accepting)|invalid database "{DATABASE}"'
@@ -238,11 +245,14 @@ class SuperuserSession:
         self._settings = {
             "synchronous_commit": synchronous_commit,
             "role": "none" if probe_role is None else PROBE_ROLE,
+            "client_min_messages": "error",  # a warning at login can quote a database's setting of any size
             "pgaudit.log": "none",  # the periodic statements would fill the audit log
             **SUPERUSER_SETTINGS,
             **(settings or {}),
         }
         self.probe_role = probe_role
+        self.before_login: Callable[[], Awaitable[None]] | None = None
+        """A check that raises `PostgresError` to prevent a login."""
         self._is_restricted = False
         """The connection's current role is `PROBE_ROLE`."""
         self._major = major
@@ -358,9 +368,14 @@ class SuperuserSession:
             await connection.execute("RESET ROLE" if is_restricted else "SET ROLE NONE")
             self._is_restricted = is_restricted
         cursor = await connection.execute(query.encode(), parameters or None)
-        return await cursor.fetchall() if cursor.pgresult is not None and cursor.pgresult.nfields else []
+        if cursor.pgresult is None or not cursor.pgresult.nfields:
+            return []
+        _check_size(cursor.pgresult)
+        return await cursor.fetchall()
 
     async def _connect(self, database: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+        if self.before_login is not None:
+            await self.before_login()
         host = self._host()
         password = self._password()
         return await connect(
@@ -372,6 +387,15 @@ class SuperuserSession:
             dbname=database,
             close_on_cancel=True,
         )
+
+
+def _check_size(result: PGresult) -> None:
+    """Raise `PostgresError` instead of converting a result that would occupy the event loop."""
+    cells = itertools.product(range(result.ntuples), range(result.nfields))
+    sizes_bytes = (len(result.get_value(row, column) or b"") for row, column in cells)
+    if result.ntuples > RESULT_ROWS_MAX or any(total > RESULT_BYTES_MAX for total in itertools.accumulate(sizes_bytes)):
+        limits = f"{RESULT_ROWS_MAX:,} rows or {RESULT_BYTES_MAX // 1024**2} MiB"
+        raise PostgresError(f"the result of a query was not examined: it exceeds {limits}")
 
 
 def _shutdown_socket(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
@@ -399,4 +423,4 @@ def is_rejection(error: PostgresError | psycopg.Error) -> bool:
 
 
 def format_error(error: psycopg.Error) -> str:
-    return str(error.diag.message_primary or error).strip().replace("\n", " ")
+    return shorten(str(error.diag.message_primary or error), _ERROR_LENGTH_MAX).strip().replace("\n", " ")

@@ -11,7 +11,7 @@ from holdfast.features.monitoring.advisor.fact_reader import FactReader
 from holdfast.features.monitoring.advisor.queries import suggest_index
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.catalog import CatalogReader
-from holdfast.postgres.durability import DurabilityCheck
+from holdfast.postgres.durability import DurabilityCheck, _Database
 from holdfast.postgres.inventory import read_inventory
 from holdfast.postgres.login_check import try_login
 from holdfast.postgres.server import Server
@@ -39,7 +39,7 @@ async def read_catalogs(primary: Server) -> None:
     instance = primary.instance
     await read_inventory(instance.build_superuser_conninfo())
     await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
-    await DurabilityCheck(instance, CommitWaitMonitor(instance))._scan_database("shop")
+    await DurabilityCheck(instance, CommitWaitMonitor(instance))._scan_database("shop", _Database())
     assert await try_login(instance, "shop") is None
     async with CatalogReader.open(build_dsn(primary)) as catalog:
         await catalog.find_relation_names(["1663/1/1259"])

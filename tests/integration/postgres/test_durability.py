@@ -144,7 +144,7 @@ async def test_failed_scan_does_not_hide_unlogged_tables(lab: Lab) -> None:
     primary = await lab.primary()
     await lab.execute("a", "CREATE DATABASE without")
     await lab.execute("a", "CREATE UNLOGGED TABLE t ()")
-    with patch.object(durability, "_FUNCTIONS_QUERY", "SELECT 1 / 0"):
+    with patch.object(durability, "FIRST_UNLOGGED_QUERY", "SELECT 1 / 0"):
         assert await inspect(primary) == {'database "postgres" has unlogged tables': Severity.WARNING}
         assert not primary.durability.has_new_databases
         await lab.execute("a", "CREATE DATABASE later")

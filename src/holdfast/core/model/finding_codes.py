@@ -94,7 +94,7 @@ INCOMPLETE_CHECK: Final = CodeGroup(
 )
 DURABILITY: Final = CodeGroup(
     2600,
-    "durability_setting durability_opt_out unlogged_tables commit_warning_hidden",
+    "durability_setting durability_opt_out unlogged_tables commit_warning_hidden durability_not_examined",
     Area.SETUP,
     "runbooks/findings.md",
     "Remove the setting, unless the data may be lost in a failover. Confirm the change with `holdfast check`.",

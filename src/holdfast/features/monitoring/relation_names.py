@@ -12,7 +12,6 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
 from holdfast.postgres.schema import NO_LOCK_WAIT
 
 RELATION_NAMES_TIMEOUT_MS = 500
@@ -28,7 +27,6 @@ AWAITED_RELATION: Final = (
     "coalesce(min(relation) FILTER (WHERE NOT granted), min(relation) FILTER (WHERE locktype = 'tuple'))"
 )
 """Aggregate over one backend's rows of pg_locks."""
-_UNLOCKED_QUERY: Final = f"SELECT 1 FROM pg_database WHERE datname = %s AND datallowconn AND {HAS_NO_LOGIN_LOCK}"
 _NAMES_QUERY: Final = """
 SELECT c.oid, CASE WHEN relkind IN ('r', 'p') THEN 'table' ELSE 'relation' END, nspname, relname
   FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY (%s::bigint[]::oid[])
@@ -61,9 +59,6 @@ class RelationNames:
 
     async def _read(self, database: str, oids: list[int]) -> dict[int, str]:
         with suppress(PostgresError):
-            established = self._instance.get_session("activity", settings=NO_LOCK_WAIT)
-            if not await established.fetch(_UNLOCKED_QUERY, (database,)):
-                return {}
             async with aclosing(new_admin_session(self._instance, database, settings=NO_LOCK_WAIT)) as session:
                 rows = await session.fetch(_NAMES_QUERY, (oids,), deadline_ms=RELATION_NAMES_TIMEOUT_MS)
                 return {oid: f"{kind} {format_name(schema, name)}" for oid, kind, schema, name in rows}

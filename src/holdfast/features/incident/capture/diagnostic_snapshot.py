@@ -21,6 +21,7 @@ from pydantic import JsonValue
 from holdfast.core.model.errors import PostgresError
 from holdfast.features.incident.timeouts import DIAGNOSTICS_TIMEOUT_MS
 from holdfast.postgres.admin import new_admin_session
+from holdfast.postgres.client_sessions import build_query_text_sql
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.session import SuperuserSession
@@ -28,6 +29,7 @@ from holdfast.system.priority import AGENT_UNIT
 from holdfast.system.tasks import cancel_and_wait
 
 _MAX_ROWS = 2000
+_MAX_QUERY_CHARACTERS = 2048
 _MAX_TEXT_BYTES = 64 * 1024
 _MAX_KERNEL_LOG_BYTES = 256 * 1024
 _KERNEL_RECORD_BYTES = 8192
@@ -40,8 +42,9 @@ _CGROUP_FILES = (
     "pids.current", "pids.max", "cpu.max", "cpu.stat", "io.stat", "cpu.pressure", "io.pressure", "memory.pressure",
 )  # fmt: skip
 _VIEW_QUERIES: Mapping[str, str] = {
-    "activity": "SELECT *, extract(epoch FROM clock_timestamp() - query_start) AS query_s, "
-    "extract(epoch FROM clock_timestamp() - xact_start) AS xact_s FROM pg_stat_activity",
+    "activity": "SELECT cut.*, extract(epoch FROM clock_timestamp() - a.query_start) AS query_s, "
+    "extract(epoch FROM clock_timestamp() - a.xact_start) AS xact_s FROM pg_stat_activity a, "
+    f"jsonb_populate_record(a, jsonb_build_object('query', {build_query_text_sql(_MAX_QUERY_CHARACTERS)})) AS cut",
     "locks": "SELECT *, CASE WHEN NOT granted THEN pg_blocking_pids(pid) END AS blocked_by FROM pg_locks "
     "ORDER BY granted",
     "replication": "SELECT * FROM pg_stat_replication",

@@ -10,6 +10,7 @@ from holdfast.features.monitoring.activity.rules import PREPARED, BackendRow, Lo
 from holdfast.features.monitoring.activity.types import StopAction
 from holdfast.features.monitoring.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
+from holdfast.postgres.client_sessions import build_query_text_sql
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
@@ -24,12 +25,10 @@ EXAMINED_WAITERS_MAX: Final = 50
 """Calls of pg_blocking_pids in one sample. Each one locks the whole lock table."""
 
 _STARTED: Final = "concat(backend_start, ' ', coalesce(xact_start, state_change))"
-# A text may be invalid in this database's encoding, so it is cut only where no character can reach its end.
 _BACKENDS_QUERY: Final = f"""
 SELECT pid, {_STARTED}, backend_type, coalesce(usename, ''), coalesce(datname, ''),
        greatest(0, 1000 * date_part('epoch', clock_timestamp() - coalesce(xact_start, state_change)))::bigint,
-       CASE WHEN octet_length(query) > {5 * TEXT_LENGTH_MAX} THEN left(query, {TEXT_LENGTH_MAX})
-            ELSE coalesce(query, '') END,
+       {build_query_text_sql(TEXT_LENGTH_MAX)},
        query_id, concat(query_start), coalesce(application_name, ''), coalesce(state, ''),
        CASE WHEN state IN ('active', 'fastpath function call') OR wait_event_type = 'Lock' OR wait_event = 'SyncRep'
             THEN coalesce(wait_event_type || ':' || wait_event, 'CPU') ELSE '' END,

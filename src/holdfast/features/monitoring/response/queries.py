@@ -19,6 +19,7 @@ from holdfast.features.monitoring.response.types import (
 )
 from holdfast.features.monitoring.response.usage import UsageHistory
 from holdfast.features.monitoring.workload.session_labels import describe_session
+from holdfast.postgres.client_sessions import build_query_text_sql
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.crashes import read_private_bytes
 from holdfast.postgres.health import read_recovery_state
@@ -35,6 +36,7 @@ EVIDENCE_SAMPLE_INTERVAL_MS = 200
 
 
 _SAMPLES: Final = 5
+_TEXT_LENGTH_MAX: Final = 1000
 _SPACE_QUERY: Final = """
 WITH server AS (
     SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END AS lsn,
@@ -53,7 +55,8 @@ SELECT (SELECT coalesce(sum(size), 0) FROM wal)::bigint,
 """
 # pg_blocking_pids locks the whole lock table, so it is called only in the last sample.
 _SESSIONS_QUERY: Final = f"""
-SELECT pid, backend_type, coalesce(usename, ''), coalesce(datname, ''), application_name, coalesce(query, ''),
+SELECT pid, backend_type, coalesce(usename, ''), coalesce(datname, ''), application_name,
+       {build_query_text_sql(_TEXT_LENGTH_MAX)},
        CASE WHEN state LIKE 'idle%%' THEN 'client' WHEN wait_event IS NULL THEN 'cpu'
             WHEN wait_event_type = 'Lock' THEN 'lock' WHEN lower(wait_event) = 'syncrep' THEN 'standby'
             WHEN lower(wait_event) IN ('walwrite', 'walsync') THEN 'wal'
@@ -139,6 +142,7 @@ async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory
                 checkpoint_samples += 1
                 continue
             label = describe_session(user or kind, database, application, query)
+            await schedule.yield_now()  # the HA loop must not wait for the statements of all sessions
             table = tables.get((database, oid), "")
             sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms, table))
             waits[wait][label] += 1 / _SAMPLES
