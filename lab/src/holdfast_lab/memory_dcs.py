@@ -10,6 +10,7 @@ import asyncio
 import copy
 import itertools
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -19,7 +20,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.event import Event
 from holdfast.dcs.clock import HybridClock
-from holdfast.dcs.event_order import AppendNumbers, observe_clocks
+from holdfast.dcs.event_order import AppendNumbers, choose_partition, observe_clocks
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     MAX_EVENTS,
@@ -232,6 +233,7 @@ class MemoryDcs:
         self._closed = False
         self._writer_id = next(self.backend._writer_ids)
         self._append_numbers = AppendNumbers()
+        self._append_counts: Counter[str] = Counter()
         self._owner = owner
         self.clock = HybridClock()
 
@@ -338,10 +340,13 @@ class MemoryDcs:
     async def append_event(self, event: Event) -> None:
         await self._simulate_request()
         number = self._append_numbers.assign(event)
-        key = f"{self._keys.events}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+        prefix = choose_partition(self._keys, event)
+        key = f"{prefix}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
         self.backend._swap(key, event.to_json(), ABSENT_REVISION)
-        if is_trim_due(number):
-            self.backend._delete_keys(self.backend._keys_by_creation(self._keys.events)[: -self._max_events])
+        self._append_counts[prefix] += 1
+        if is_trim_due(self._append_counts[prefix]):
+            stored = [name for name in self.backend._keys_by_creation(prefix) if name[len(prefix)].isdigit()]
+            self.backend._delete_keys(stored[: -self._max_events])
         await self._simulate_response()
         self._append_numbers.acknowledge(event)
 

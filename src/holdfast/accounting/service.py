@@ -25,7 +25,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, IncompatibleVersionError
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import find_timeline_starts
-from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
+from holdfast.dcs.interface import ALL_EVENTS
 from holdfast.postgres.activity_stats import write_quorum_heartbeat
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.instance import Instance
@@ -80,7 +80,7 @@ class OutcomeService:
             if epoch is not None and result.outcome is not outcome.TransactionOutcome.UNKNOWN:
                 return result
             # Reading the entire event log is expensive, so do it only when it can change the result.
-            events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
+            events = await self._dcs.read_events(ALL_EVENTS)
             return decide_outcome(xid, epoch, replace(evidence, events=events))
 
     async def resolve_application_token(self, lookup: outcome.AppTokenQuery) -> outcome.OutcomeResult:
@@ -98,7 +98,7 @@ class OutcomeService:
         start_lsns = {start.epoch: start.divergence_lsn for start in starts}
         wal_ranges = application_token_rules.plan_app_token_scan(lookup, epoch, history, end_lsn, start_lsns)
         matches = {s.timeline: await find_application_token(self._instance, s, lookup.token) for s in wal_ranges}
-        events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
+        events = await self._dcs.read_events(ALL_EVENTS)
         lost_reports, unreachable = await self._fetch_lost_reports()
         first_xids = {start.epoch: start.next_xid for start in starts}
         occurrences = application_token_rules.find_token_matches(

@@ -39,6 +39,7 @@ from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.dcs.interface import ALL_EVENTS
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.zones import ZoneRule
 from holdfast.system.files import read_secret
@@ -279,7 +280,7 @@ class ClusterClient:
 
     async def events(self) -> tuple[Event, ...]:
         """Return the event log, oldest first."""
-        return await self.dcs().read_events(100_000)
+        return await self.dcs().read_events(ALL_EVENTS)
 
     async def fetch_reports(self) -> dict[str, NodeReport | None]:
         """Return each node's current report, or None if its agent does not respond."""

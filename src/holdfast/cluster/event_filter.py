@@ -26,7 +26,7 @@ class EventFilter:
             and (self.until_ms is None or event.time_ms <= self.until_ms)
             and (not self.kinds or any(fnmatchcase(event.kind, kind) for kind in self.kinds))
             and (not self.sources or any(fnmatchcase(event.source, source) for source in self.sources))
-            and (not self.operator_only or "author" in event.detail)
+            and (not self.operator_only or event.is_audited)
         )
 
 

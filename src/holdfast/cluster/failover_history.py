@@ -419,6 +419,7 @@ _FAILOVER_TEMPLATES = {
     "{gain} times cheaper ({how}): {statement}",
     "index.built": "built index {name} on {index} in {duration_ms} ms{requested_by}",
     "index.failed": "could not build an index on {index}{requested_by}: {reason}",
+    "events.limited": "stores only some events of the kind {limited_kind}, which are too frequent; its log has all",
     "session.deadlock": "reported a deadlock: the transaction of {user} in {database} was aborted ({statement}); "
     "other statements: {others}",
     "shed.started": "began to shed the work of {classes}, until {min_duration_s} s after the failover",

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import replace
 from typing import cast
 
 import structlog
@@ -15,7 +17,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
 from holdfast.core.model.etcd_facts import EtcdMember
-from holdfast.core.model.event import Event
+from holdfast.core.model.event import Event, limit_detail
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.etcd_gateway import (
     NOT_FOUND,
@@ -27,7 +29,7 @@ from holdfast.dcs.etcd_gateway import (
     JsonObject,
 )
 from holdfast.dcs.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_prefix
-from holdfast.dcs.event_order import AppendNumbers, observe_clocks
+from holdfast.dcs.event_order import AppendNumbers, choose_partition, observe_clocks
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     MAX_EVENTS,
@@ -93,6 +95,7 @@ class EtcdDcs:
         self._keys = DcsKeys(cluster)
         self._writer_id = secrets.token_hex(4)
         self._append_numbers = AppendNumbers()
+        self._append_counts: Counter[str] = Counter()
         self._append_lock = asyncio.Lock()
         self._owner = owner
         self.clock = HybridClock()
@@ -180,14 +183,16 @@ class EtcdDcs:
 
     async def append_event(self, event: Event) -> None:
         """Write the event unless an earlier attempt has created its key."""
-        prefix = self._keys.proxy_events if event.source.startswith(PROXY_SOURCE_PREFIX) else self._keys.events
+        prefix = choose_partition(self._keys, event)
+        value = replace(event, detail=limit_detail(event.detail)).to_json()
         async with self._append_lock:
             number = self._append_numbers.assign(event)
             key = f"{prefix}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
-            body = _conditional_txn(_compare_revision(key, ABSENT_REVISION), _put_request(key, event.to_json()))
+            body = _conditional_txn(_compare_revision(key, ABSENT_REVISION), _put_request(key, value))
             await self._call("/v3/kv/txn", body)
             self._append_numbers.acknowledge(event)
-        if is_trim_due(number):
+        self._append_counts[prefix] += 1
+        if is_trim_due(self._append_counts[prefix]):
             await self._trim_event_log(prefix)
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
@@ -214,8 +219,8 @@ class EtcdDcs:
             await self._checking_gateway.close()
 
     async def _trim_event_log(self, prefix: str) -> None:
-        """Delete the oldest events under ``prefix`` beyond the limit. A failure does not affect the new event."""
-        keys = build_key_range(prefix)
+        """Delete the oldest events of a partition beyond the limit. A failure does not affect the new event."""
+        keys = {"key": encode(f"{prefix}0"), "range_end": encode(f"{prefix}:")}  # the colon follows the digits
         try:
             counted = await self._call("/v3/kv/range", {**keys, "count_only": True})
             excess = int(counted.body.get("count", 0)) - self._max_events

@@ -1,16 +1,31 @@
-"""Numbering of events and clock handling, shared by the `Dcs` implementations."""
+"""Placement and numbering of events, and clock handling, shared by the `Dcs` implementations."""
 
 from __future__ import annotations
 
 import structlog
 
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
 
 log = structlog.get_logger(__name__)
+
+_WORKLOAD_KINDS = ("health.", "index.", "response.", "session.", "subscription.", "throttle.")
+"""Prefixes of the kinds that database users can cause at will, and on which no proof about commits depends."""
+
+
+def choose_partition(keys: DcsKeys, event: Event) -> str:
+    """Return the prefix of the event's key. Each partition is trimmed alone, so that none displaces another.
+
+    A digit follows the prefix, which separates a partition's keys from those of the partitions below it.
+    """
+    is_from_proxy = event.source.startswith(PROXY_SOURCE_PREFIX)
+    prefix = keys.proxy_events if is_from_proxy else keys.events
+    if event.is_audited:
+        return f"{prefix}audit/"
+    return f"{prefix}workload/" if event.kind.startswith(_WORKLOAD_KINDS) else prefix
 
 
 class AppendNumbers:

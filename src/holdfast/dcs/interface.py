@@ -14,7 +14,10 @@ ABSENT_REVISION = 0
 """Revision of a key that does not exist."""
 
 MAX_EVENTS = 10_000
-"""Length to which the event log is trimmed."""
+"""Length to which each partition of the event log is trimmed."""
+
+ALL_EVENTS = 10 * MAX_EVENTS
+"""A limit for `Dcs.read_events` that covers all partitions."""
 
 APPENDS_PER_TRIM = 128
 
@@ -150,7 +153,8 @@ class Dcs(Protocol):
     async def append_event(self, event: Event) -> None:
         """Append an event. A retry does not duplicate it, unless its source has appended another in between.
 
-        Stored events are never changed. Beyond `MAX_EVENTS`, the oldest are trimmed.
+        Stored events are never changed. Beyond `MAX_EVENTS` in the event's partition, the oldest are trimmed.
+        Raises `HostEnvironmentError` if the DCS refuses the event for its size.
         """
         ...
 

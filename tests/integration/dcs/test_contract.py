@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.interface import (
@@ -338,6 +338,17 @@ async def test_concurrent_trimming_keeps_the_newest_events_of_every_writer(harne
         await asyncio.gather(*(dcs.append_event(Event(float(i), f"n{n}", "t", i)) for n, dcs in enumerate(clients)))
     epochs = [event.epoch for event in await clients[0].read_events()]
     assert epochs == sorted([*range(128)] * 3)[-200:]
+
+
+@pytest.mark.parametrize(("source", "kind"), [("n1", "session.ended"), (f"{PROXY_SOURCE_PREFIX}a", "breaker.opened")])
+async def test_flood_displaces_no_event_of_another_partition(harness: DcsHarness, source: str, kind: str) -> None:
+    dcs = harness.connect()
+    kept = Event(0.0, "n1", "policy.changed", 1, None, {"author": "ann"}), Event(0.0, "n1", "epoch.opened", 1)
+    for event in (*kept, *(Event(float(i), source, kind, 1) for i in range(256))):
+        await dcs.append_event(event)
+    await harness.connect().append_event(Event(1.0, "commands", "epoch.opened", 2))  # a first append trims
+    events = await dcs.read_events()
+    assert (events[:2], len(events)) == (kept, 203)
 
 
 async def test_retried_append_stores_event_once(harness: DcsHarness) -> None:

@@ -30,7 +30,7 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model.cluster_state import NodeRecord
-from holdfast.core.model.event import HlcTimestamp
+from holdfast.core.model.event import HlcTimestamp, limit_detail
 from holdfast.core.model.findings import Finding
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -61,7 +61,7 @@ class _ForwardedEventLog(EventLog):
         timestamp: HlcTimestamp | None = None,
         **detail: JsonValue,
     ) -> None:
-        self._send(RecordEvent(kind, epoch, rule, detail))
+        self._send(RecordEvent(kind, epoch, rule, limit_detail(detail)))
 
 
 class _ObservedInstance(Instance):

@@ -10,7 +10,7 @@ import structlog
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.crash import CrashReport
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.core.model.errors import DcsUnavailableError, HostEnvironmentError, StoredStateError
 from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
 from holdfast.dcs.interface import WatchEvent as StoreChange
@@ -82,8 +82,10 @@ class QuarantineRecords:
                     await self._write(*self._pending_changes[0])
                 except DcsUnavailableError:
                     await schedule.back_off(self._timeouts.min_retry_delay_ms / 1000)
-                else:
-                    self._pending_changes.popleft()
+                    continue
+                except HostEnvironmentError as error:
+                    log.error("quarantine.record_refused", error=str(error))
+                self._pending_changes.popleft()
 
     async def _write(self, key: str, change: QuarantineChange) -> None:
         name = f"{self._prefix}{key}"

@@ -13,7 +13,7 @@ from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.ramp import RampAction, RampRequest
-from holdfast.dcs.interface import MAX_EVENTS, Dcs, DcsEntry, KeyPut, WatchEvent, WatchResync
+from holdfast.dcs.interface import ALL_EVENTS, Dcs, DcsEntry, KeyPut, WatchEvent, WatchResync
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.failover_progress import FailoverProgress, find_failover_progress
 from holdfast.proxy.routing.router import Routing
@@ -94,7 +94,7 @@ class RampControl:
             return True
         events = await self._dcs.read_events()
         if events and self._dcs.clock.wall_ms - events[0].time_ms < duration_ms:
-            events = await self._dcs.read_events(MAX_EVENTS)
+            events = await self._dcs.read_events(ALL_EVENTS)
         progress = find_failover_progress(events, self._failover_epoch, self._source, self._dcs.clock.wall_ms)
         if progress is None:
             return self._failover_epoch != self._admission.epoch
