@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import sys
 import threading
@@ -31,6 +32,8 @@ _STABLE_RUN_S: Final = 30.0
 _POLL_S: Final = 0.25
 _DRAIN_TIMEOUT_S: Final = 2.0
 _MAX_LINE_BYTES: Final = 1024**2
+_CONTROL: Final = re.compile(rb"[\x00-\x08\x0b-\x1f\x7f]|\xc2[\x80-\x9f]")
+"""Characters with which a database user could control the terminal of an operator who reads the log."""
 
 
 class LogCopier:
@@ -92,7 +95,7 @@ def _copy_lines(file: BinaryIO) -> None:
     if os.fstat(file.fileno()).st_size < file.tell():  # truncated to free space
         file.seek(0)
     while (line := file.readline(_MAX_LINE_BYTES)).endswith(b"\n") or len(line) == _MAX_LINE_BYTES:
-        _write(sys.stdout.fileno(), line)
+        _write(sys.stdout.fileno(), _CONTROL.sub(b"?", line))
     file.seek(-len(line), os.SEEK_CUR)
 
 

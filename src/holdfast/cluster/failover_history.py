@@ -420,8 +420,6 @@ _FAILOVER_TEMPLATES = {
     "index.built": "built index {name} on {index} in {duration_ms} ms{requested_by}",
     "index.failed": "could not build an index on {index}{requested_by}: {reason}",
     "events.limited": "stores only some events of the kind {limited_kind}, which are too frequent; its log has all",
-    "session.deadlock": "reported a deadlock: the transaction of {user} in {database} was aborted ({statement}); "
-    "other statements: {others}",
     "shed.started": "began to shed the work of {classes}, until {min_duration_s} s after the failover",
     "shed.ended": "stopped shedding after {duration_ms} ms and {rejected} rejected statements",
     "ramp.started": "started the ramp at {percent} %: at most {limit} concurrent statements (baseline {baseline})",

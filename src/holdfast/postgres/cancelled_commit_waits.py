@@ -1,6 +1,7 @@
 """Replication progress of a primary, and the backends whose wait for synchronous replication was cancelled.
 
 The server logs a cancelled wait whatever ``client_min_messages`` is, and does so before it responds to the client.
+A client can forge such an entry, so it is only a reason to wait for the quorum.
 """
 
 from __future__ import annotations
@@ -8,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -34,19 +37,45 @@ SELECT current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'pan
        current_setting('log_line_prefix'), current_setting('log_directory'),
        EXISTS ({IMPOSTORS_QUERY}), {PROGRESS_COLUMNS}
 """
-_CANCELLED_WAIT_MESSAGE: Final = b"canceling wait for synchronous replication"
-# Continuation lines, which a client can fill with any text, begin with a tab.
-_CANCELLED_WAIT_LINE: Final = re.compile(
-    rb"^(?!\t)((?:(?!:  ).)*)WARNING:  (?:01000: )?" + _CANCELLED_WAIT_MESSAGE, re.MULTILINE
-)
-_NAMES_CHANGED: Final = re.compile(
-    rb'^(?!\t)(?:(?!:  ).)*LOG:  (?:00000: )?parameter "synchronous_standby_names" changed to "(.*)"', re.MULTILINE
-)
+_CANCELLED_WAIT: Final = re.compile(rb"WARNING:  (?:01000: )?canceling wait for synchronous replication")
+_NAMES_CHANGED: Final = re.compile(rb'LOG:  (?:00000: )?parameter "synchronous_standby_names" changed to "')
+_SEVERITY: Final = re.compile(rb"[A-Z]:  ")
+_MAX_CONTEXT_BYTES: Final = 1024
+_MAX_ENTRIES: Final = 2000
+"""Matches that are examined in one read."""
 _BACKLOG_BYTES: Final = 8 * 1024 * 1024
-"""Limit on the part of a log file that is read. The entry that a proxy asks about is milliseconds old."""
-_MAX_PREFIXES: Final = 100_000
+"""Limit on one read. The entry that a proxy asks about is milliseconds old."""
 _COLLECTOR_TIMEOUT_S: Final = 0.05
 _COLLECTOR_POLL_S: Final = 0.001
+
+
+@dataclass(slots=True)
+class _NewEntries:
+    """The result of one read of the log files."""
+
+    is_current: bool
+    has_gap: bool = False
+    """Something was left unexamined, such as an entry that a flood of others has followed."""
+    offsets: dict[Path, int] = field(default_factory=dict)
+    prefixes: list[bytes] = field(default_factory=list)
+    """Line prefixes of cancelled waits."""
+    names: list[str] = field(default_factory=list)
+    """New values of ``synchronous_standby_names``."""
+
+    def scan(self, text: bytes) -> None:
+        self.prefixes += [prefix for prefix, _ in self._find(_CANCELLED_WAIT, text)]
+        for _, rest in self._find(_NAMES_CHANGED, text):
+            self.names.append(rest.removesuffix(b'"').decode(errors="replace"))
+
+    def _find(self, message: re.Pattern[bytes], text: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield what precedes and what follows ``message`` in each line whose message begins with it."""
+        for number, match in enumerate(message.finditer(text)):
+            if number == _MAX_ENTRIES:
+                self.has_gap = True
+                return
+            prefix = text[max(0, match.start() - _MAX_CONTEXT_BYTES) : match.start()].rpartition(b"\n")[2]
+            if not prefix.startswith(b"\t") and not _SEVERITY.search(prefix):
+                yield prefix, text[match.end() : match.end() + _MAX_CONTEXT_BYTES].partition(b"\n")[0]
 
 
 class CommitWaitMonitor:
@@ -65,7 +94,6 @@ class CommitWaitMonitor:
         """Process ID → timeline and an LSN at or after its commit record."""
         self._expected_empty_count = 0
         """Times that the agent has emptied ``synchronous_standby_names`` and that were not yet read from the log."""
-        self._external_names: set[str] = set()
         self._may_be_bypassed = False
         """The quorum may have been bypassed after the previous sample."""
         self._bypassed_until = 0, 0
@@ -84,31 +112,29 @@ class CommitWaitMonitor:
                 self._last_sample = self._samples_started, await self._take_sample()
             return self._last_sample[1]
 
-    async def pop_external_names(self) -> set[str]:
-        """Return the values of ``synchronous_standby_names`` that bypassed the quorum since the previous call."""
+    async def follow_log(self) -> None:
+        """Process new log entries, so that no backlog builds up between samples."""
         async with self._lock:
             await self._update_from_log()
-        names = self._external_names
-        self._external_names = set()
-        return names
 
     async def _update_from_log(self) -> bool:
         """Process new log entries, and return whether the log was up to date."""
-        instance = self._instance
-        is_log_current = False
-        is_backlog = not self._offsets
-        with contextlib.suppress(PostgresError, OSError, psutil.Error):
-            offsets, prefixes, logged_names, is_log_current = await instance.run_disk_io("commit waits", self._read_log)
-            self._offsets = offsets
-            self._prefixes = (self._prefixes + prefixes)[-_MAX_PREFIXES:]
-            for value in logged_names:
-                if not value and self._expected_empty_count:
-                    self._expected_empty_count -= 1
-                elif bypasses_quorum(value):
-                    self._may_be_bypassed = True
-                    if not is_backlog:  # the backlog also has values set by a previous agent
-                        self._external_names.add(value)
-        return is_log_current
+        try:
+            entries = await self._instance.run_disk_io("commit waits", self._read_log)
+        except (PostgresError, OSError, psutil.Error):
+            return False
+        self._offsets = entries.offsets
+        self._prefixes += entries.prefixes
+        if entries.has_gap or len(self._prefixes) > _MAX_ENTRIES:
+            self._may_be_bypassed = True
+            self._expected_empty_count = 0
+            del self._prefixes[_MAX_ENTRIES:]
+        for value in entries.names:
+            if not value and self._expected_empty_count:
+                self._expected_empty_count -= 1
+            elif bypasses_quorum(value):
+                self._may_be_bypassed = True
+        return entries.is_current
 
     async def _take_sample(self) -> ReplicationProgress:
         instance = self._instance
@@ -123,7 +149,7 @@ class CommitWaitMonitor:
             self._bypassed_until = epoch, flush_lsn
         self._may_be_bypassed = is_bypassed
         # In a custom prefix, any number may be the process ID.
-        pids = re.findall(rb"\[(\d+)\]" if "[%p]" in line_prefix else rb"\d+", b" ".join(self._prefixes))
+        pids = re.findall(rb"\[(\d{1,10})\]" if "[%p]" in line_prefix else rb"\d{1,10}", b" ".join(self._prefixes))
         self._prefixes = []
         candidates = self._interrupted | {int(pid): (epoch, flush_lsn) for pid in pids}
         self._interrupted = {pid: position for pid, position in candidates.items() if position > (epoch, quorum_lsn)}
@@ -137,27 +163,27 @@ class CommitWaitMonitor:
             is_quorum_bypassed=self._bypassed_until > (epoch, quorum_lsn),
         )
 
-    def _read_log(self) -> tuple[dict[Path, int], list[bytes], list[str], bool]:
-        """Return the new offsets, the prefixes of canceled waits, new standby names, and whether that is complete."""
-        is_complete = self._wait_for_collector()
-        offsets = {}
-        prefixes = []
-        names = []
-        # Two files, because the log may just have been rotated.
-        for path in sorted(self._instance.layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)[-2:]:
-            size = path.stat().st_size
+    def _read_log(self) -> _NewEntries:
+        is_current = self._wait_for_collector()
+        statuses = {path: path.stat() for path in self._instance.layout.log_dir.glob("*.log")}
+        entries = _NewEntries(is_current and bool(statuses))
+        budget_bytes = _BACKLOG_BYTES
+        for path in sorted(statuses, key=lambda path: statuses[path].st_mtime, reverse=True):
+            size = statuses[path].st_size
             offset = self._offsets.get(path, 0)
-            start = max(offset if offset <= size else 0, size - _BACKLOG_BYTES)
-            with path.open("rb") as file:
-                file.seek(start)
-                text = file.read(size - start)
-            offsets[path] = start + text.rfind(b"\n") + 1
-            if _CANCELLED_WAIT_MESSAGE in text:
-                prefixes += _CANCELLED_WAIT_LINE.findall(text)
-            if b"synchronous_standby_names" in text:
-                values = _NAMES_CHANGED.findall(text, 0, offsets[path] - start)
-                names += [value.decode(errors="replace") for value in values]
-        return offsets, prefixes, names, is_complete and bool(offsets)
+            offset = offset if offset <= size else 0
+            start = max(offset, size - budget_bytes)
+            budget_bytes -= size - start
+            entries.has_gap |= start > offset and bool(self._offsets)  # the first read begins near the end
+            entries.offsets[path] = start
+            if start < size:
+                with path.open("rb") as file:
+                    file.seek(start)
+                    text = file.read(size - start)
+                length = text.rfind(b"\n") + 1
+                entries.offsets[path] += length
+                entries.scan(text[:length])
+        return entries
 
     def _wait_for_collector(self) -> bool:
         """Wait until the logging collector sleeps, which it does only when its pipe is empty (syslogger.c)."""

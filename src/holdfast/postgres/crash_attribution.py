@@ -24,12 +24,13 @@ EXIT_WINDOW_MS: Final = 500
 
 # LogChildExit() in postmaster.c. PostgreSQL 18 says "client backend" instead of "server process".
 _CHILD_EXIT: Final = re.compile(
-    r"^(?!\t)(?P<prefix>(?:(?!:  ).)*)LOG:  (?:00000: )?"
-    r'(?:server process|client backend|(?P<worker>background worker "parallel worker")) \(PID (?P<pid>\d+)\) '
-    r"(?P<how>was terminated by signal (?P<signal>\d+)|exited with exit code (?![012]\n)\d+).*\n"
-    r"(?:.*?DETAIL:  Failed process was running: (?P<statement>.*(?:\n\t.*)*))?",
+    r"^(?!\t)(?P<prefix>(?:(?!:  ).)*+):  (?:00000: )?(?P<process>[^(\n]*) \(PID (?P<pid>\d{1,10})\) "
+    r"(?P<how>was terminated by signal (?P<signal>\d+)|exited with exit code (?P<code>\d+)).*\n"
+    r"(?:(?!\t)(?:(?!:  ).)*DETAIL:  Failed process was running: (?P<statement>.*(?:\n\t.*)*))?",
     re.MULTILINE,
 )
+_BACKENDS: Final = ("server process", "client backend")
+_PARALLEL_WORKER: Final = 'background worker "parallel worker"'
 _PREFIX_PID: Final = re.compile(r"\[(\d+)\]")
 _STORAGE_PANIC: Final = re.compile(r"PANIC:  (?:\w{5}: )?could not ")
 _POSTMASTER_SURVIVED: Final = re.compile("shutting down because|abnormal database system shutdown")
@@ -38,26 +39,34 @@ _POSTMASTER_SURVIVED: Final = re.compile("shutting down because|abnormal databas
 def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | None:
     """Return the backend whose death the postmaster logged as the cause of the crash, if any.
 
-    ``log`` is the end of the server log, written with ``lc_messages = C``.
+    ``log`` is the end of the log of a server that has crashed, written with ``lc_messages = C``. The postmaster reports
+    only the first process that fails. A client can add a report but cannot remove that one, so several mean nothing.
     """
-    # Any client can write such a line with RAISE LOG, or without a prefix by a newline in a user or database name.
     has_prefix = f"[{postmaster_pid}]" in log
-    for match in reversed(list(_CHILD_EXIT.finditer(log))):
+    reports = []
+    for match in _CHILD_EXIT.finditer(log):
         writer = _PREFIX_PID.search(match["prefix"])
-        if has_prefix if writer is None else int(writer[1]) != postmaster_pid:
-            continue
-        if match["signal"] == "6" and _STORAGE_PANIC.search(log, 0, match.start()):
-            return None  # a full or failed disk aborts the next backend that writes
-        if match["signal"] == "9" and not _POSTMASTER_SURVIVED.search(log, match.end()):
-            return None  # the whole server was killed, and this backend happened to be first
-        statement = match["statement"] if match["worker"] else None
-        return BackendEvidence(
-            int(match["pid"]),
-            "quarantine.crashed",
-            f"{'parallel worker' if match['worker'] else 'backend'} {match['pid']} {match['how']}",
-            fingerprint(statement.encode()).id if statement else None,
-        )
-    return None
+        is_from_postmaster = not has_prefix if writer is None else writer[1] == str(postmaster_pid)
+        is_routine = match["code"] == "0" or (match["code"] == "1" and match["process"].startswith("background worker"))
+        if is_from_postmaster and match["prefix"].endswith("LOG") and not is_routine:
+            reports.append(match)
+    if len(reports) != 1:
+        return None
+    (match,) = reports
+    is_worker = match["process"] == _PARALLEL_WORKER
+    if not (is_worker or match["process"] in _BACKENDS) or match["code"] in ("1", "2"):
+        return None
+    if match["signal"] == "6" and _STORAGE_PANIC.search(log, 0, match.start()):
+        return None  # a full or failed disk aborts the next backend that writes
+    if match["signal"] == "9" and not _POSTMASTER_SURVIVED.search(log, match.end()):
+        return None  # the whole server was killed, and this backend happened to be first
+    statement = match["statement"] if is_worker else None
+    return BackendEvidence(
+        int(match["pid"]),
+        "quarantine.crashed",
+        f"{'parallel worker' if is_worker else 'backend'} {match['pid']} {match['how']}",
+        fingerprint(statement.encode()).id if statement else None,
+    )
 
 
 @dataclass(slots=True)

@@ -87,6 +87,8 @@ class CrashMonitor:
         by_memory = await self._sample_until_exit(postmaster)
         if postmaster.exited_cleanly or postmaster is self._killed:
             return None
+        if postmaster.was_killed:  # no backend's exit has ended it, whatever the log says
+            return by_memory
         await schedule.delay(LOG_FLUSH_S)
         return combine_evidence(find_crashed_backend(await self._read_log(log), postmaster.pid), by_memory)
 

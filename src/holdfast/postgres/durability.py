@@ -24,6 +24,7 @@ from holdfast.postgres.inventory import (
     UNLOGGED_DATABASES_QUERY,
     list_unlogged_relations,
 )
+from holdfast.postgres.quorum_lsn import bypasses_quorum
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, TRIGGER_NAME
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
@@ -130,16 +131,15 @@ class DurabilityCheck:
         ((standby, names),) = await session.fetch(
             "SELECT pg_is_in_recovery(), current_setting('synchronous_standby_names')"
         )
-        external_names = await self._commit_waits.pop_external_names()
+        await self._commit_waits.follow_log()
+        undone_names = self._instance.undone_standby_names
+        self._instance.undone_standby_names = None
         if standby:  # the primary reports what is in the catalogs
             self._by_database.clear()
             self.has_new_databases = False
             return findings
-        # The HA loop usually undoes a change before a check sees it, but the server log has it.
-        findings += [
-            _describe_setting("synchronous_standby_names", external_value, _EXTERNAL_SOURCE)
-            for external_value in sorted(external_names)
-        ]
+        if undone_names is not None and bypasses_quorum(undone_names):  # the HA loop is usually faster than a check
+            findings.append(_describe_setting("synchronous_standby_names", undone_names, _EXTERNAL_SOURCE))
         findings += await self._check_standbys(names)
         findings += await self._check_subscriptions()
         findings += await self._check_subscription_trigger()

@@ -13,6 +13,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.locales import is_locale_missing
 from holdfast.postgres.schema import NO_LOCK_WAIT
+from holdfast.postgres.server_log import read_log_tail
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.procfs import read_process_state
@@ -104,10 +105,7 @@ def _read_log_tail(log_dir: Path) -> str:
     newest = max(log_dir.glob("postgresql-*.log"), key=os.path.getmtime, default=None)
     if newest is None:
         return ""
-    with newest.open("rb") as stream:
-        if stream.seek(max(0, newest.stat().st_size - _LOG_TAIL_BYTES)):
-            stream.readline(_LOG_TAIL_BYTES)
-        return stream.read(_LOG_TAIL_BYTES).decode(errors="replace")
+    return read_log_tail(newest, max_bytes=_LOG_TAIL_BYTES)
 
 
 def _is_stopped(pid: int) -> bool:

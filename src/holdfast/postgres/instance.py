@@ -49,7 +49,7 @@ from holdfast.postgres.session import UNLOGGED, AgentAuthenticationError, ProbeR
 from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
 from holdfast.postgres.startup_sync import should_use_syncfs
-from holdfast.postgres.tablespaces import create_location, require_tablespaces
+from holdfast.postgres.tablespaces import create_location, read_new_location, require_tablespaces
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
@@ -141,6 +141,8 @@ class Instance:
         self.promoted_externally = self.is_rewound = False
         """Both as of the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
+        self.undone_standby_names: str | None = None
+        """The last ``synchronous_standby_names`` from outside Holdfast that `apply_config` found in effect."""
         self.checkpoints = CheckpointTracker()
         self.disk = DiskExecutor()
         self.system_identifier = self.layout.read_system_identifier() if self.layout.is_complete() else None
@@ -405,7 +407,9 @@ class Instance:
             previous_loaded_at = None
             current = (self.runtime.synchronous_names, self.runtime.upstream is not None)
             if not self.is_config_applied or current == expected:
-                previous_loaded_at = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0][0]
+                ((previous_loaded_at, names, _),) = await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms)
+                if self.is_config_applied and names != self.runtime.synchronous_names:
+                    self.undone_standby_names = names
             self.runtime = runtime
             self.is_config_applied = False
             try:
@@ -667,10 +671,9 @@ class Instance:
             await require_tablespaces(self.layout, self.node, self.installation.major)
             if self.log_cursor is None:
                 return
-            location = await asyncio.to_thread(self.log_cursor.find_missing_location)
-            if location is None:
-                return
-            if await create_location(self.layout, location):
+            lsn = await asyncio.to_thread(self.log_cursor.find_tablespace_failure)
+            location = None if lsn is None else await read_new_location(self.installation, self.layout, lsn)
+            if location is not None and await create_location(self.layout, location):
                 _log.warning("created the directory of a new tablespace", path=str(location), node=self.node)
         except OSError as error:
             raise HostEnvironmentError(f"could not check the tablespace directories: {error}") from error

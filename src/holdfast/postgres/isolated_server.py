@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import shutil
 import tempfile
@@ -21,6 +20,7 @@ from holdfast.core.model.quoting import quote_identifier
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes
+from holdfast.postgres.server_log import read_log_tail
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from holdfast.postgres.temporary_directories import kill_programs_in
@@ -175,13 +175,15 @@ class IsolatedServer:
     def list_pids(self) -> list[int]:
         return [] if self.postmaster is None else list_process_tree(self.postmaster.pid)
 
+    def read_log(self) -> str:
+        """Return the end of the server's log; see `read_log_tail`."""
+        return read_log_tail(self.log_file)
+
     def require_alive(self) -> None:
         """Raise `PostgresError`, with the reason from the log, if the server has exited."""
         if self.postmaster is None or self.postmaster.is_alive():
             return
-        lines: list[str] = []
-        with contextlib.suppress(OSError):
-            lines = self.log_file.read_text(errors="replace").strip().splitlines()
+        lines = self.read_log().strip().splitlines()
         fatal = [line for line in lines if any(s in line for s in _SEVERITIES) and _REFUSED_LOGIN not in line]
         if not lines:
             raise PostgresError(f"{self._purpose} server exited without a log message")

@@ -147,6 +147,11 @@ class Postmaster:
         """True if the postmaster is known to have exited with status 0, which implies that no child is left."""
         return self._child is not None and self._child.returncode == 0
 
+    @property
+    def was_killed(self) -> bool:
+        """True if a signal is known to have ended the postmaster."""
+        return self._child is not None and (self._child.returncode or 0) < 0
+
     def is_alive(self) -> bool:
         if self.exited.is_set():
             return False

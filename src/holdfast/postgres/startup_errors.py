@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import time
 from pathlib import Path
 
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.server_log import MAX_LINE_CHARACTERS, read_log_tail
 
-_MAX_READ_BYTES = 256 * 1024
 _MAX_KEPT_LOGS = 10
-_TAIL_BYTES = 32 * 1024
 _ERROR_LINE = re.compile(r"\b(FATAL|PANIC|ERROR):\s+(.*)")
 _MATCH_SERVER_ERROR = re.compile(r"(?!\t)[^\]]*\] (?:FATAL|PANIC):\s+(.*)").match
 """Match an error of a server process. Client sessions have `user@database` in their `log_line_prefix`."""
 _CLIENT_MESSAGE = re.compile(
-    r"^[^\]\n]*\[\d+\] (?![A-Z]+:  )[^\n]*?@[^\n]*? (?:(PANIC)|[A-Z]+):  .*(?:\n\t.*)*", re.MULTILINE
+    r"^[^\]\n]*\[\d+\] (?![A-Z]+:  )[^\n@]*+@[^\n]*? (?:(PANIC)|[A-Z]+):  .*(?:\n\t.*)*", re.MULTILINE
 )
 """A message of a client's session, with its continuation lines. RAISE can write any text, at any level below FATAL."""
-_MISSING_LOCATION = re.compile(
-    r'^(?!\t)(?:(?!:  ).)*FATAL:  (?:58P01: )?directory "(/.*)" does not exist$', re.MULTILINE
-)
-"""The failure to replay CREATE TABLESPACE (tablespace.c). In a client's session, it has the level ERROR."""
+_TABLESPACE_FAILURE = re.compile(r"CONTEXT:  WAL redo at ([0-9A-F]{1,8}/[0-9A-F]{1,8}) for Tablespace/CREATE")
+"""The failure to replay CREATE TABLESPACE (tablespace.c)."""
 
 _WHERE = "with `holdfast config set` or `unset`, or in postgres.parameters"
 NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded")
@@ -108,16 +105,7 @@ class ServerLogCursor:
         self._sizes = {path: _get_file_size(path) for path in _list_logs(layout)}
 
     def read_text(self) -> str:
-        parts = []
-        for path in _list_logs(self._layout):
-            try:
-                with path.open("rb") as stream:
-                    start = self._sizes.get(path, 0)
-                    stream.seek(max(start, _get_file_size(path) - _MAX_READ_BYTES))
-                    parts.append(stream.read(_MAX_READ_BYTES).decode(errors="replace"))
-            except OSError:
-                continue
-        return "\n".join(parts)
+        return "\n".join(read_log_tail(path, self._sizes.get(path, 0)) for path in _list_logs(self._layout))
 
     def has_collector_output(self) -> bool:
         """Return whether the logging collector has run, which it does once the postmaster has accepted its settings."""
@@ -127,10 +115,10 @@ class ServerLogCursor:
         """Return the logged cause of the server's exit, if any."""
         return classify_log_error(_CLIENT_MESSAGE.sub(lambda match: match[0] if match[1] else "", self.read_text()))
 
-    def find_missing_location(self) -> Path | None:
-        """Return the directory for lack of which the replay of CREATE TABLESPACE has stopped the server, if any."""
-        locations = _MISSING_LOCATION.findall(self.read_text())
-        return Path(locations[-1]) if locations else None
+    def find_tablespace_failure(self) -> Lsn | None:
+        """Return the alleged position of a CREATE TABLESPACE whose replay has failed, if any."""
+        positions = _TABLESPACE_FAILURE.findall(self.read_text())
+        return Lsn.parse(positions[-1]) if positions else None
 
     def find_server_error(self) -> str | None:
         """Return the last error of a server process, ignoring client sessions and requested shutdowns."""
@@ -145,20 +133,16 @@ def find_recent_fatal_error(layout: InstanceLayout, within_s: float) -> tuple[st
     newest = max(_list_logs(layout), key=_get_mtime, default=None)
     if newest is None or time.time() - _get_mtime(newest) > within_s:
         return None
-    with contextlib.suppress(OSError), newest.open("rb") as stream:
-        stream.seek(max(0, _get_file_size(newest) - _TAIL_BYTES))
-        lines = stream.read().decode(errors="replace").split("\n")
-        messages = [match[1].strip() for match in map(_MATCH_SERVER_ERROR, lines) if match]
-        if messages:
-            return messages[-1], newest
-    return None
+    messages = [match[1].strip() for match in map(_MATCH_SERVER_ERROR, read_log_tail(newest).split("\n")) if match]
+    return (messages[-1], newest) if messages else None
 
 
 def classify_log_error(text: str) -> HoldfastError | None:
     """Return the error that log text reports, with a hint if it is a known one."""
-    errors = [match[2].strip() for match in map(_ERROR_LINE.search, text.splitlines()) if match]
+    lines = [line[:MAX_LINE_CHARACTERS] for line in text.splitlines()]
+    errors = [match[2].strip() for match in map(_ERROR_LINE.search, lines) if match]
     for pattern, error_type, hint in _KNOWN_ERRORS:
-        for line in text.splitlines():
+        for line in lines:
             if pattern.search(line):
                 return error_type(f"PostgreSQL: {_strip_prefix(line)}. {hint[0].upper()}{hint[1:]}")
     if errors:

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import structlog
 
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.catalog_files import may_hold_data, read_version_directory_name
+from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.mounts import require_mounted
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.volumes import build_creation_error, read_tablespace_links
+from holdfast.postgres.wal.control_file import build_waldump_arguments, read_control
+from holdfast.postgres.wal.timelines import format_segment_name, list_timelines
+from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.file_status import find_paths
 from holdfast.system.files import sync_directory
 from holdfast.system.threads import run_in_thread
 
 log = structlog.get_logger(__name__)
+
+_CREATE_RECORD = re.compile(r'rmgr: Tablespace [^"]*desc: CREATE \d+ "(/.*)"')
 
 
 def list_missing_tablespaces(layout: InstanceLayout, major: int) -> list[Path]:
@@ -56,6 +64,28 @@ def _list_disposable_directories(layout: InstanceLayout, node: str, major: int) 
             )
     require_mounted(layout, missing)  # a later mount would hide what the server writes there
     return [location / read_version_directory_name(layout.data_dir, major) for location in missing]
+
+
+async def read_new_location(installation: Installation, layout: InstanceLayout, lsn: Lsn) -> Path | None:
+    """Return the directory of the CREATE TABLESPACE at ``lsn``, if the WAL has one there that recovery would replay.
+
+    Raises `PostgresError`, `HostEnvironmentError` and OSError.
+    """
+    control = await read_control(installation, layout.data_dir, layout.owner)
+    if lsn < control.redo:
+        return None
+    segment_bytes = control.segment_bytes
+    for timeline in reversed((1, *await run_in_thread(list_timelines, layout.wal_dir))):
+        end = Lsn(lsn - lsn % segment_bytes + segment_bytes)
+        if await run_in_thread(os.path.exists, layout.wal_dir / format_segment_name(timeline, end, segment_bytes)):
+            end = Lsn(end + segment_bytes)  # the record may continue there
+        records: list[str] = []
+        arguments = build_waldump_arguments(layout.wal_dir, timeline, lsn, end, segment_bytes)
+        if await run_in_thread(os.path.exists, layout.wal_dir / format_segment_name(timeline, lsn, segment_bytes)):
+            await run_waldump(installation, layout.owner, ["--limit=1", *arguments], records.append)
+        if match := _CREATE_RECORD.match("".join(records)):
+            return Path(match[1])
+    return None
 
 
 async def create_location(layout: InstanceLayout, location: Path) -> bool:

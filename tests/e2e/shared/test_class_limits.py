@@ -141,34 +141,6 @@ async def test_blocking_limit_event_names_blocker_and_waiter(cluster: LocalClust
     assert item.detail["longest_blocked"] == "app in app (orders): update held set id = ? where id = ?"
 
 
-@pytest.mark.extended
-async def test_deadlock_event_names_both_sessions(cluster: LocalCluster) -> None:
-    def deadlocks(events: tuple[Event, ...]) -> list[Event]:
-        return [e for e in events if e.kind == "session.deadlock"]
-
-    names = "orders", "shipping"
-    dsns = [make_conninfo(cluster.write_dsn, application_name=name) for name in names]
-    async with await connect(dsns[0]) as orders, await connect(dsns[1]) as shipping:
-        await orders.execute("CREATE TABLE locked (id int PRIMARY KEY, n int)")
-        await orders.execute("INSERT INTO locked VALUES (1, 0), (2, 0)")
-        for session, row in ((orders, 1), (shipping, 2)):
-            await session.execute("BEGIN")
-            await session.execute("UPDATE locked SET n = 1 WHERE id = %s", (row,))
-        updates = (
-            orders.execute("UPDATE locked SET n = 2 WHERE id = 2"),
-            shipping.execute("UPDATE locked\n   SET n = 3, id = 1 WHERE id = 1"),
-        )
-        outcomes = await asyncio.gather(*updates, return_exceptions=True)
-        assert sorted(isinstance(outcome, psycopg.errors.DeadlockDetected) for outcome in outcomes) == [False, True]
-        (item,) = deadlocks(await wait_for_events(cluster, lambda events: bool(deadlocks(events))))
-    loser, other = names if isinstance(outcomes[0], psycopg.Error) else names[::-1]
-    assert (item.detail["application"], item.detail["user"]) == (loser, "app")
-    assert f"app in app ({other})" in str(item.detail["others"])
-    statements = {loser: str(item.detail["statement"]), other: str(item.detail["others"])}
-    assert "update locked set n = ? where id = ?" in statements["orders"]
-    assert "update locked set n = ?, id = ? where id = ?" in statements["shipping"]
-
-
 async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_built(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

@@ -23,7 +23,6 @@ from holdfast.features.monitoring.activity.sampler import ActivitySampler
 from holdfast.features.monitoring.advisor.fact_reader import FactReader
 from holdfast.features.monitoring.advisor.index_rules import build_migration
 from holdfast.features.monitoring.advisor.queries import suggest_index
-from holdfast.features.monitoring.workload.deadlock_log import DeadlockLogReader
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
 from holdfast.postgres.client_sessions import list_client_sessions
@@ -225,13 +224,9 @@ async def test_index_advice_does_not_elevate_user_code(setup: Setup) -> None:
 
 async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setup: Setup) -> None:
     lab, instance = setup.lab, setup.primary.instance
-    deadlocks, mark = DeadlockLogReader(instance), ServerLogCursor(instance.layout)
-    await deadlocks.read_new()
-    report = "Process 1 waits for a lock; blocked by process 2."
-    await lab.execute("a", f"DO $$ BEGIN RAISE LOG E'x\\rDETAIL:  {report}' USING DETAIL = '{report}'; END $$")
+    mark = ServerLogCursor(instance.layout)
     await lab.execute("a", "DO $$ BEGIN RAISE LOG E'x\\nFATAL:  No space left on device'; END $$")
     await lab.until_log("a", "No space left")
-    assert await deadlocks.read_new() == ()
     assert mark.find_exit_error() is None
 
     await lab.execute("a", "CREATE DATABASE walreceiver ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0")

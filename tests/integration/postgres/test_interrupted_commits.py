@@ -76,6 +76,17 @@ class Setup:
         waited = f"{WAITING} AND clock_timestamp() - query_start >= interval '{after_s} s'"
         await self.lab.until_rows("a", f"SELECT pg_cancel_backend(pid) {waited}")
 
+    async def assert_unknown_after_cancel(self, commit: Awaitable[object], case: str = "", after_s: float = 0) -> None:
+        """Cancel the commit on the server, and shorten the time for which the proxy then waits for the quorum."""
+
+        async def cancel() -> None:
+            await self.lab.until_rows("a", f"SELECT 1 {WAITING}")
+            self.limit_hold(300)
+            await self.cancel_on_server(after_s)
+
+        await assert_unknown(commit, cancel(), case)
+        self.limit_hold(20_000)
+
     async def cancel_through_proxy(self, connection: Connection) -> None:
         """Cancel as if the backend had reached its commit just after the proxy's last sample."""
         await self.lab.until_rows("a", f"SELECT 1 {WAITING}")
@@ -192,9 +203,11 @@ async def assert_unknown(commit: Awaitable[object], interruption: Awaitable[None
 async def test_commit_cancelled_on_server_is_unknown_when_warnings_are_suppressed(setup: Setup) -> None:
     for case, (options, commit) in CASES.items():
         connection = await setup.connect(**options)
-        await assert_unknown(commit(connection), setup.cancel_on_server(), case)
+        await setup.assert_unknown_after_cancel(commit(connection), case)
         await connection.close()
     async with await setup.connect(user="quiet", options="-c statement_timeout=500") as connection:
+        await connection.execute("SELECT 1")  # on a slow host, connecting takes longer than the limit
+        setup.limit_hold(1000)
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await connection.execute("CALL store()")
 
@@ -210,20 +223,22 @@ async def test_cancelled_commit_is_unknown_when_routine_or_reload_suppresses_war
     }
     for case, commit in cases.items():
         async with await setup.connect() as connection:
-            await assert_unknown(commit(connection), setup.cancel_on_server(), case)
+            await setup.assert_unknown_after_cancel(commit(connection), case)
             await connection.execute("ROLLBACK")
     async with await setup.connect() as first, await setup.connect() as second:
         await setup.lab.execute("a", "ALTER SYSTEM SET client_min_messages = error")
         await setup.lab.execute("a", "SELECT pg_reload_conf()")
         await setup.lab.until_rows("a", "SELECT 1 WHERE current_setting('client_min_messages') = 'error'")
-        await assert_unknown(first.execute(INSERT), setup.cancel_on_server(), "reload")
+        await setup.assert_unknown_after_cancel(first.execute(INSERT), "reload")
         chained = statements("BEGIN", INSERT, "COMMIT AND CHAIN")
-        await assert_unknown(chained(second), setup.cancel_on_server(), "reload seen by another session")
+        await setup.assert_unknown_after_cancel(chained(second), "reload seen by another session")
 
 
 async def test_slow_cancelled_commit_is_unknown_when_suppression_is_invisible(setup: Setup) -> None:
     async with await setup.connect() as connection:
-        await assert_unknown(connection.execute(INVISIBLY_QUIET), setup.cancel_on_server(commit_verifier.SLOW_COMMIT_S))
+        await setup.assert_unknown_after_cancel(
+            connection.execute(INVISIBLY_QUIET), after_s=commit_verifier.SLOW_COMMIT_S
+        )
 
 
 @pytest.mark.parametrize("is_undone", [False, True])

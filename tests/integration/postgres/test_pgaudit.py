@@ -8,7 +8,6 @@ from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.features.monitoring.workload.deadlock_log import parse_deadlocks
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.crash_attribution import find_crashed_backend
@@ -19,7 +18,6 @@ pytestmark = [pytest.mark.live, pytest.mark.extended]
 
 MISLEADING = """SELECT 'WARNING:  canceling wait for synchronous replication, FATAL:  No space left on device
 2026-01-01 00:00:00.000 UTC [1] LOG:  parameter "synchronous_standby_names" changed to ""
-DETAIL:  Process 1 waits for ShareLock on transaction 2; blocked by process 3.
 LOG:  server process (PID 1) was terminated by signal 11: Segmentation fault
 '"""
 
@@ -49,13 +47,12 @@ async def test_pgaudit_logs_clients_but_not_the_agent_and_misleads_no_log_reader
     await primary.sample_activity()
     await primary.restore_roles(is_primary=True)
     monitor = CommitWaitMonitor(instance)
-    await monitor.pop_external_names()
     await lab.execute("a", MISLEADING)
     await lab.until_log("a", "Segmentation fault")
     log = lab.server_log("a")
     assert log.count("AUDIT: SESSION") == 1
-    assert not (await monitor.sample()).interrupted_pids
-    assert await monitor.pop_external_names() == set()
-    assert parse_deadlocks(log) == []
+    progress = await monitor.sample()
+    assert not progress.interrupted_pids
+    assert not progress.is_quorum_bypassed
     assert find_crashed_backend(log, instance.require_postmaster().pid) is None
     assert instance.find_exit_error() is None

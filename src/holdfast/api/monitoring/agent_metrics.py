@@ -14,7 +14,7 @@ from holdfast.core.model.node_report import HealthState, NodeReport
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.ha.health_checks import is_receiving
 
-_ALWAYS_COUNTED: Final = ("session.cancelled", "session.ended", "session.deadlock", "index.suggested")
+_ALWAYS_COUNTED: Final = ("session.cancelled", "session.ended", "index.suggested")
 """Event kinds exported as 0 from the start, because Prometheus sees no increase in a counter that starts at 1."""
 
 

@@ -201,7 +201,7 @@ class Recovery:
                 await server.kill()  # before the pipes close, which it would take for the end of the archive
                 if not isinstance(error, PostgresError):
                     raise
-                cause = "".join(f" ({line})" for line in _INVALID_RECORD.findall(self._read_log())[-1:])
+                cause = "".join(f" ({line})" for line in _INVALID_RECORD.findall(self.server.read_log())[-1:])
                 is_damage = bool(cause) and _BAD_WAL.search(str(error))
                 raise (RepositoryDamageError if is_damage or _BAD_PAGE.search(str(error)) else BackupError)(
                     f"replay on backup {plan.backup.label} did not reach the target: {error}{cause}. If the WAL is "
@@ -254,7 +254,7 @@ class Recovery:
         """
         wal_dir = self.server.data_dir / "pg_wal"
         archive = plan.archive
-        log = self._read_log()
+        log = self.server.read_log()
         timeline = max(list_timelines(wal_dir), default=1)
         history = read_history(wal_dir, timeline) if timeline > archive.history.timeline else None
         minimum = plan.stop.position + plan.stop.inclusive if isinstance(plan.stop.position, Lsn) else 0
@@ -271,9 +271,6 @@ class Recovery:
         return RecoveredPosition(
             WalPosition(parent, lsn), timeline, datetime.fromisoformat(commits[-1]) if commits else None
         )
-
-    def _read_log(self) -> str:
-        return self.server.log_file.read_text(errors="replace")
 
 
 class _SegmentFeeder:

@@ -10,7 +10,6 @@ from holdfast.features.monitoring.checks import service as checks
 from holdfast.features.monitoring.checks.collector import SECTIONS
 from holdfast.features.monitoring.statements import service as statements
 from holdfast.features.monitoring.statistics.service import StatisticsService
-from holdfast.features.monitoring.workload.deadlock_service import DeadlockMonitor
 from holdfast.features.monitoring.workload.service import ClassLimitEnforcer
 
 
@@ -28,10 +27,9 @@ def install(process: BackgroundAssembly) -> None:
     scheduler = checks.CheckScheduler(
         context, process.get_topology, lambda: context.role.is_upstream, context.is_short_of_resources, collector
     )
-    deadlocks = DeadlockMonitor(context, instance)
 
     process.services += [advisor.run, enforcer.run, history.run, history.record_traffic]
-    process.services += [statistics.run, monitor.run, scheduler.run, deadlocks.run]
+    process.services += [statistics.run, monitor.run, scheduler.run]
     process.routes += [
         *activity.build_routes(history),
         statements.build_route(monitor),

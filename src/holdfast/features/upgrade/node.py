@@ -32,6 +32,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import REPLAY_SETTINGS, IsolatedServer, open_isolated_server
 from holdfast.postgres.programs import ProgramResult, run_executable, run_program
+from holdfast.postgres.server_log import read_log_tail
 from holdfast.postgres.session import format_error
 from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.tls import build_verification_options
@@ -152,9 +153,7 @@ class Workspace:
                 lines += path.read_text(errors="replace").splitlines()[:_REPORT_LINES]
             elif path.suffix == ".log" and path.name in output:
                 marks = ("ERROR:", "FATAL:", "from TOC entry")
-                lines += [
-                    line for line in path.read_text(errors="replace").splitlines() if any(m in line for m in marks)
-                ]
+                lines += [line for line in read_log_tail(path).splitlines() if any(m in line for m in marks)]
         return "\n".join(f"    {line}" for line in lines if line.strip() and str(self.work_dir) not in line)
 
     def open_server(self, installation: Installation, data_dir: Path) -> AbstractAsyncContextManager[IsolatedServer]:

@@ -44,7 +44,7 @@ class CommitRequirement(Enum):
     NOT_INTERRUPTED = auto()
     """As REPLICATED, or the server log shows that the backend's wait was not interrupted."""
     BEST_EFFORT = auto()
-    """No evidence: the response is rejected only if the agent reports an interruption."""
+    """No evidence: the response waits for the quorum only if the agent reports an interruption."""
 
 
 @dataclass(slots=True, eq=False)
@@ -54,6 +54,7 @@ class _Verification:
     deadline_s: float
     on_result: Callable[[bool], None]
     lsn: int | None = None
+    needs_quorum: bool = False
 
     def decide(self, progress: ReplicationProgress | None) -> bool | None:
         """Return whether the response may be forwarded, or None to ask again."""
@@ -61,14 +62,15 @@ class _Verification:
             self.lsn = self.lsn or progress.flush_lsn
             if progress.quorum_lsn >= self.lsn:
                 return True
-            if progress.is_quorum_bypassed:
-                self.requirement = CommitRequirement.REPLICATED
-            if progress.interrupted_pids is not None:
-                if self.server.process_id in progress.interrupted_pids:
-                    return False
-                if self.requirement is CommitRequirement.NOT_INTERRUPTED:
-                    return True
-        if self.requirement is CommitRequirement.BEST_EFFORT:
+            is_interrupted = self.server.process_id in (progress.interrupted_pids or ())
+            if is_interrupted and self.requirement is CommitRequirement.REPLICATED:
+                return False
+            # Another client can forge the log's entry, so that alone rejects nothing.
+            self.needs_quorum |= is_interrupted or progress.is_quorum_bypassed
+            is_cleared = progress.interrupted_pids is not None and not self.needs_quorum
+            if is_cleared and self.requirement is CommitRequirement.NOT_INTERRUPTED:
+                return True
+        if self.requirement is CommitRequirement.BEST_EFFORT and not self.needs_quorum:
             return True
         return None if self.server.is_open and time.monotonic() < self.deadline_s else False
 

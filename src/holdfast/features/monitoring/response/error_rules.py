@@ -69,7 +69,7 @@ _MEANINGS: Final = {
     "3D": ("the database does not exist", "Correct the client's connection string, or the database's name."),
     "3F": ("a schema does not exist", _SCHEMA_HINT),
     "40001": ("serialization failure", "Look for rows that many transactions update, or for recovery conflicts."),
-    "40P01": ("deadlock detected", "Lock rows in the same order; `holdfast incident events` has the statements."),
+    "40P01": ("deadlock detected", "Lock rows in the same order. The server log has the statements."),
     "42": ("the statement is invalid", _SCHEMA_HINT),
     "42501": ("permission denied", "Grant the missing privilege, and check the row security policies."),
     "42601": ("syntax error", _LOG_HINT),

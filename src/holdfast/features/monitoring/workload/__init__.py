@@ -1,1 +1,1 @@
-"""Enforcement of traffic class limits on the server, and reporting of deadlocks."""
+"""Enforcement of traffic class limits on the server."""

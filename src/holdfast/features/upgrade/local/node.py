@@ -212,7 +212,7 @@ class NodeUpgrade:
                 await server.wait_until_ready()
                 await server.shut_down()
             except PostgresError as error:
-                lines = (await run_in_thread(server.log_file.read_text, errors="replace")).splitlines()
+                lines = (await run_in_thread(server.read_log)).splitlines()
                 detail = "".join(f"\n    {line}" for line in lines[-_LOG_LINES:])
                 raise PostgresError(f"{self._new} does not start with this node's configuration:{detail}") from error
 
