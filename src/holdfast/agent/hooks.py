@@ -104,8 +104,8 @@ class RoleChangeHooks:
             await asyncio.gather(self._run_command(change), self._post_all(change))
 
     async def _post_all(self, change: RoleChange) -> None:
-        for webhook in self.settings.webhooks:
-            await self._post(webhook, change)
+        for number, webhook in enumerate(self.settings.webhooks, 1):
+            await self._post(webhook, f"webhook {number}", change)
 
     async def _run_command(self, change: RoleChange) -> None:
         """Run the command, and repeat it with more time after a timeout, unless the role has changed again."""
@@ -115,12 +115,12 @@ class RoleChangeHooks:
         timeout = Backoff(self.settings.timeout_s, _MAX_TIMEOUT_FACTOR)
         for _ in range(self.settings.max_attempts):
             outcome = await run_command(command, change.to_env(), timeout.current_s, self._kill_ms)
-            self._record_result(change, command[0], outcome.ok, outcome.message)
+            self._record_result(change, command[0].partition(" ")[0], outcome.ok, outcome.message)
             if not outcome.timed_out or not self._pending.empty():
                 return
             timeout.record_timeout(timeout.current_s)
 
-    async def _post(self, webhook: WebhookSettings, change: RoleChange) -> None:
+    async def _post(self, webhook: WebhookSettings, name: str, change: RoleChange) -> None:
         message = ""
         backoff = Backoff(self.settings.retry_delay_s, 2**self.settings.max_attempts)
         for attempt in range(1, self.settings.max_attempts + 1):
@@ -129,14 +129,18 @@ class RoleChangeHooks:
             except ConfigurationError as error:
                 message = str(error)
                 break
-            except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                message = f"no response: {str(error) or 'timeout'}"
+            except aiohttp.ClientConnectorError as error:
+                message = f"no response: {error.os_error}"
+            except TimeoutError:
+                message = "no response: timeout"
+            except (aiohttp.ClientError, OSError, ValueError) as error:  # their texts can quote the URL
+                message = f"no response: {type(error).__name__}"
             if message.startswith("HTTP status 2"):
-                self._record_result(change, webhook.url, True, f"{message} on attempt {attempt}")
+                self._record_result(change, name, True, f"{message} on attempt {attempt}")
                 return
             if attempt < self.settings.max_attempts:
                 await schedule.back_off(backoff)
-        self._record_result(change, webhook.url, False, f"delivery failed: {message}")
+        self._record_result(change, name, False, f"delivery failed: {message}")
 
     async def _post_once(self, webhook: WebhookSettings, change: RoleChange) -> str:
         body = change.to_json()
@@ -148,7 +152,7 @@ class RoleChangeHooks:
         timeout = aiohttp.ClientTimeout(total=self.settings.timeout_s)
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.post(webhook.url, data=body, headers=headers, ssl=self._tls) as response,
+            session.post(webhook.url.get_secret_value(), data=body, headers=headers, ssl=self._tls) as response,
         ):
             return f"HTTP status {response.status}"
 

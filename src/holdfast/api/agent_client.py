@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -109,7 +109,7 @@ class AgentClient:
 
     session: ClientSession
     url: str
-    headers: Mapping[str, str] | None = None
+    headers: Mapping[str, str] | None = field(default=None, repr=False)
     is_alive: WaitCondition | None = None
     """If set, a request outlasts its timeout, by default `COMMAND_REQUEST_TIMEOUT_S`, while this returns True."""
     wait_limit_s: float = math.inf

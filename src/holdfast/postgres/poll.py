@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -96,7 +96,7 @@ class ServerPoll:
     replay_lsn: Lsn | None
     receive_lsn: Lsn | None
     synchronous_names: str
-    primary_conninfo: str
+    primary_conninfo: str = field(repr=False)
     segment_bytes: int
     conf_load_time: str
     replicas: tuple[Replica, ...]

@@ -31,7 +31,7 @@ async def bucket(policy_cluster: LocalCluster, tmp_path: Path) -> AsyncIterator[
     """Object storage to which all agents upload during the test."""
     async with storage() as result:
         key_file = tmp_path / "key"
-        key_file.write_text(f"{KEY.access_key_id} {KEY.secret}")
+        key_file.write_text(f"{KEY.access_key_id} {KEY.secret.get_secret_value()}")
         capture = f'upload_url = "{SENT_TO}"\ns3_endpoint = "{result.endpoint}"\ns3_key_file = "{key_file}"\n'
         async with reconfigured(policy_cluster, f"[capture]\n{capture}\n[timeouts]\ncapture_upload_interval_ms = 500"):
             await wait_until_healthy(policy_cluster)

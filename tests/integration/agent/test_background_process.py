@@ -36,6 +36,7 @@ from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.requester import USER_HEADER
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.postgres.installation import Installation
@@ -110,7 +111,7 @@ class Parent:
             topology=ClusterTopology("main"),
             nodes=(),
             leader=None,
-            server=ServerAccess(None, settings.postgres, installation, "", ClusterConfig(), {}),
+            server=ServerAccess(None, settings.postgres, installation, Secret(""), ClusterConfig(), {}),
             cluster_state=None,
             shared={},
             is_short_of_resources=False,

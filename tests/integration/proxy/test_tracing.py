@@ -16,6 +16,7 @@ from structlog.testing import capture_logs
 
 from holdfast.api.monitoring.tracing import create_span_writer
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.secret import Secret
 from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed
 from tests.support.proxy.cluster import Cluster, until
@@ -146,7 +147,7 @@ async def test_unresponsive_collector_blocks_no_client_and_rate_is_limited(
 async def test_invalid_header_is_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer secret")
     with capture_logs() as logs:
-        writer = create_span_writer("http://127.0.0.1:1", "main")
+        writer = create_span_writer(Secret("http://127.0.0.1:1"), "main")
     assert writer is not None
     await writer.close()
     assert "secret" not in str(logs)
@@ -157,7 +158,7 @@ def test_configuration_errors_name_the_fix(monkeypatch: pytest.MonkeyPatch) -> N
     assert create_span_writer(None, "main") is None
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
     with pytest.raises(ConfigurationError, match=r"proxy.otlp_endpoint requires .* 'pg-holdfast\[tracing\]'"):
-        create_span_writer("http://127.0.0.1:1", "main")
+        create_span_writer(Secret("http://127.0.0.1:1"), "main")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
     with pytest.raises(ConfigurationError, match="protocol grpc is not supported"):

@@ -12,9 +12,10 @@ from datetime import UTC, datetime
 
 from aiohttp import web
 
+from holdfast.core.model.secret import Secret
 from holdfast.system.storage.s3 import S3Credentials
 
-KEY = S3Credentials("AKIDEXAMPLE", "secret/of+it")
+KEY = S3Credentials("AKIDEXAMPLE", Secret("secret/of+it"))
 _SIGNED = re.compile(r"SignedHeaders=([a-z0-9;-]+), Signature=([0-9a-f]{64})\Z")
 
 

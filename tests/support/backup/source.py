@@ -13,6 +13,7 @@ from typing import Any
 
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.secret import Secret
 from holdfast.features.backup.planning import RestoreTarget
 from holdfast.features.backup.recovery import Recovery, open_recovery
 from holdfast.features.backup.repository import Repository, create_repository
@@ -106,7 +107,7 @@ def describe(server: Server) -> BackupSource:
     instance = server.instance
     layout = instance.layout
     return BackupSource(
-        layout.data_dir, layout.socket_dir, instance.settings.port, PASSWORD, instance.installation.major
+        layout.data_dir, layout.socket_dir, instance.settings.port, Secret(PASSWORD), instance.installation.major
     )
 
 

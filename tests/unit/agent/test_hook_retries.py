@@ -11,6 +11,7 @@ from aiohttp import test_utils, web
 
 from holdfast.agent.hooks import RoleChange, RoleChangeHooks
 from holdfast.core.config.settings import HookSettings, WebhookSettings
+from holdfast.core.model.secret import Secret
 from holdfast.dcs.event_log import EventLog
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
@@ -46,7 +47,7 @@ async def test_webhook_is_verified_with_system_authorities_that_aiohttp_lacks(
     await server.start_server(ssl=context)
     async with server:
         event_log = EventLog(MemoryDcs("main"), "n1", TIMEOUTS)
-        settings = HookSettings(webhooks=(WebhookSettings(url=str(server.make_url("/"))),), max_attempts=1)
+        settings = HookSettings(webhooks=(WebhookSettings(url=Secret(str(server.make_url("/")))),), max_attempts=1)
         hooks = RoleChangeHooks(settings, "main", "n1", event_log, 30_000)
         await hooks._post_all(RoleChange("main", "n1", "primary", "standby", 2, 0))
     assert [event.detail["ok"] for event in event_log.recent] == [is_trusted]

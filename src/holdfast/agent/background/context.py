@@ -77,7 +77,7 @@ class _ObservedInstance(Instance):
     def follow(self, access: ServerAccess) -> None:
         self.settings = access.settings
         self.installation = access.installation
-        self.password = access.password or self.password
+        self.password = access.password.get_secret_value() or self.password
         self.configuration.cluster_config = access.cluster_config
         self.configuration.node_parameters = access.node_parameters
 

@@ -21,6 +21,7 @@ from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import ClusterState, NodeRecord
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
@@ -60,7 +61,7 @@ class ServerAccess:
     postmaster_pid: int | None
     settings: PostgresSettings
     installation: Installation
-    password: str
+    password: Secret
     cluster_config: ClusterConfig
     node_parameters: dict[str, str]
 
@@ -70,7 +71,7 @@ class ServerAccess:
             instance.postmaster_pid if instance.running else None,
             instance.settings,
             instance.installation,
-            instance.password,
+            Secret(instance.password),
             instance.configuration.cluster_config,
             instance.configuration.node_parameters,
         )

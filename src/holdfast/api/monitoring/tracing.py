@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import threading
 import time
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from holdfast import __version__
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.secret import Secret, shorten_urls
 from holdfast.core.sql.sqlcommenter import TraceParent
 from holdfast.system.log_limit import LogRateLimiter
 
@@ -30,6 +32,8 @@ _BATCH_SPANS: Final = 32
 """The export thread holds the GIL while it encodes a batch, which delays all clients. The SDK's default is 512."""
 _WAIT_MIN_S: Final = 0.0001
 """A shorter wait is the proxy's own processing time, and gets no span."""
+_REQUEST_PATH: Final = re.compile(r" with url: \S+")
+"""The part of urllib3's errors that can have a secret."""
 _INVALID_HEADER: Final = "a header in OTEL_EXPORTER_OTLP_HEADERS is ignored. Use name=value, with the value URL-encoded"
 """Replacement for the SDK's message, which quotes the header and thus the collector's credentials."""
 
@@ -87,7 +91,7 @@ class TimedStatement:
         return attributes
 
 
-def create_span_writer(endpoint: str | None, cluster_name: str) -> SpanWriter | None:
+def create_span_writer(endpoint: Secret | None, cluster_name: str) -> SpanWriter | None:
     """Return a writer if ``endpoint`` or the standard variables name a collector. Raises `ConfigurationError`."""
     environ = os.environ
     source = "proxy.otlp_endpoint" if endpoint else next(filter(environ.get, _ENDPOINT_VARIABLES), None)
@@ -100,15 +104,17 @@ def create_span_writer(endpoint: str | None, cluster_name: str) -> SpanWriter | 
             f"the OTLP protocol {protocol} is not supported. Set proxy.otlp_endpoint to the collector's HTTP "
             "address, usually port 4318, or set OTEL_TRACES_EXPORTER=none"
         )
+    base_url = endpoint and endpoint.get_secret_value().rstrip("/").removesuffix("/v1/traces")
     try:
-        return SpanWriter(endpoint and endpoint.removesuffix("/v1/traces") + "/v1/traces", cluster_name)
+        return SpanWriter(f"{base_url}/v1/traces" if base_url else None, cluster_name)
     except ImportError as error:
         raise ConfigurationError(
             f"{source} requires the OpenTelemetry SDK, which is not installed. Run: pip install "
             "'pg-holdfast[tracing]', or set OTEL_TRACES_EXPORTER=none"
         ) from error
     except ValueError as error:
-        raise ConfigurationError(f"could not start tracing: {error}. Check the OTEL_* environment variables") from error
+        reason = shorten_urls(str(error))
+        raise ConfigurationError(f"could not start tracing: {reason}. Check the OTEL_* environment variables") from None
 
 
 class SpanWriter:
@@ -175,4 +181,5 @@ class _SdkLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         reason = _INVALID_HEADER if record.name == "opentelemetry.util.re" else record.getMessage()
+        reason = _REQUEST_PATH.sub("", shorten_urls(reason))
         self._limit.write(log.warning, "tracing.export_failed", reason=reason)

@@ -18,11 +18,12 @@ from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.validation import (
     CLUSTER_NAME_PATTERN,
-    HTTP_URL_PATTERN,
     ROLE_PATTERN,
     ZONE_PATTERN,
+    SecretUrl,
     Section,
     format_validation_error,
+    refuse_url_password,
     suggest_setting,
 )
 from holdfast.core.model.cluster_state import NodeName
@@ -47,11 +48,15 @@ _INITDB_OPTIONS = (
 _LOOPBACK_BY_WILDCARD = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
+_MAY_HOLD_SECRET = re.compile(r"command|on_role_change|webhooks|endpoint|url|^postgres\.(hba|parameters)")
+"""The settings whose invalid values are not repeated in an error message."""
+
+
 def _normalize_urls(urls: tuple[str, ...], example: str) -> tuple[str, ...]:
     for url in urls:
         if not url.startswith(("http://", "https://")):
-            raise ValueError(f"{url!r} is not a URL: write it as {example}")
-    return tuple(url.rstrip("/") for url in urls)
+            raise ValueError(f"should be a URL such as {example}")
+    return tuple(refuse_url_password(url).rstrip("/") for url in urls)
 
 
 class TlsSettings(Section):
@@ -327,7 +332,7 @@ class ClusterSettings(Section):
 class FencingSettings(Section):
     """``[fencing]``: additional fencing of a failed primary."""
 
-    command: tuple[str, ...] = ()
+    command: tuple[str, ...] = Field((), repr=False)
     """Command that fences a failed primary, for example by powering it off. The voter that starts the failover runs it.
     The new primary repeats it until it succeeds or the node responds, so it must be idempotent."""
     command_timeout_s: float = Field(30.0, gt=0, le=3600)
@@ -351,7 +356,7 @@ class IsolationSettings(Section):
     nftables: bool = False
     """Also block PostgreSQL's port with nftables once the node has left the quorum. Requires `nft`, and
     holdfast-helper.service or CAP_NET_ADMIN."""
-    command: tuple[str, ...] = ()
+    command: tuple[str, ...] = Field((), repr=False)
     """Command that isolates a failed node externally (a security group) and lifts the isolation. The primary's agent
     runs it."""
     command_timeout_s: float = Field(30.0, gt=0, le=3600)
@@ -366,7 +371,7 @@ class IsolationSettings(Section):
 class WebhookSettings(Section):
     """Receiver of role change notifications."""
 
-    url: str = Field(pattern=HTTP_URL_PATTERN)
+    url: SecretUrl
     """URL that receives a POST request with a JSON body."""
     secret_file: Path | None = None
     """File with the secret for the X-Holdfast-Signature header (HMAC-SHA256 of the body)."""
@@ -375,7 +380,7 @@ class WebhookSettings(Section):
 class HookSettings(Section):
     """``[hooks]``: notifications of this node's role changes, and the growth of its volumes."""
 
-    on_role_change: tuple[str, ...] = ()
+    on_role_change: tuple[str, ...] = Field((), repr=False)
     """Command to run when the node's role changes, and for the first role after the agent starts."""
     webhooks: tuple[WebhookSettings, ...] = ()
     """Receivers of a JSON POST request. The secret signs the body in X-Holdfast-Signature."""
@@ -510,7 +515,7 @@ class ListenerSettings(ListeningSection):
     """Users with read-only access to the admin console."""
     slow_query_ms: int = Field(1000, ge=0)
     """Statements for which a client waits this long are logged, without their literals. 0 disables the log."""
-    otlp_endpoint: str | None = None
+    otlp_endpoint: SecretUrl | None = None
     """URL of an OpenTelemetry collector (OTLP over HTTP), which enables tracing. Default: the variable
     `OTEL_EXPORTER_OTLP_ENDPOINT`."""
     max_traced_statements_per_s: int = Field(100, ge=0)
@@ -540,11 +545,6 @@ class ListenerSettings(ListeningSection):
     @classmethod
     def _validate_networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         return _normalize_networks(value)
-
-    @field_validator("otlp_endpoint")
-    @classmethod
-    def _validate_otlp_endpoint(cls, value: str | None) -> str | None:
-        return value if value is None else _normalize_urls((value,), "http://collector:4318")[0]
 
     @field_validator("pool_mode_overrides")
     @classmethod
@@ -715,6 +715,6 @@ def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
     if error["type"] == "missing":
         return f"setting {name} is missing"
     hidden = "password" in name or "SECRET-KEY" in str(value) or isinstance(value, dict)
-    hidden |= name.startswith("postgres.hba")  # a rule can contain ldapbindpasswd
+    hidden |= _MAY_HOLD_SECRET.search(name) is not None or "://" in str(value)
     value_text = "" if hidden else f", not {value!r}"
     return f"setting {name}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{value_text}"

@@ -7,13 +7,16 @@ import re
 import tomlkit
 from pydantic import BaseModel
 
+from holdfast.core.model.secret import REVEAL
+
 
 def to_toml(settings: BaseModel, title: str) -> str:
     """Return the explicitly set values as TOML, each preceded by its description. ``title`` may have several lines."""
     document = tomlkit.document()
     for line in title.splitlines():
         document.add(tomlkit.comment(line))
-    for section, values in settings.model_dump(mode="json", exclude_unset=True, exclude_none=True).items():
+    sections = settings.model_dump(mode="json", exclude_unset=True, exclude_none=True, context=REVEAL)
+    for section, values in sections.items():
         table = tomlkit.table()
         for name, value in values.items():
             if description := getattr(settings, section).describe_field(name):

@@ -5,14 +5,17 @@ from __future__ import annotations
 import ast
 import difflib
 import inspect
+import re
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import pairwise
 from types import ModuleType
-from typing import Any, Final, get_args
+from typing import Annotated, Any, Final, get_args
 
-from pydantic import BaseModel, ConfigDict, GetJsonSchemaHandler, ValidationInfo, field_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, GetJsonSchemaHandler, ValidationInfo, field_validator
 from pydantic_core import CoreSchema, PydanticCustomError
+
+from holdfast.core.model.secret import Secret
 
 SETTINGS_PAGE: Final = "`holdfast manual reference/settings`"
 CLUSTER_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,31}\z"
@@ -49,10 +52,28 @@ _BOUND_MESSAGES: Final = {
 }
 
 
+def refuse_url_password(url: str) -> str:
+    """Return a URL that messages and reports may show. Raises `ValueError` if it has a password."""
+    if re.match(r"\w+://[^/:]*:[^/]*@", url):
+        raise ValueError("should be a URL without a password, because messages show it: use a file for the secret")
+    return url
+
+
+def _require_http(url: Secret) -> Secret:
+    if not re.fullmatch(r"https?://\S+", url.get_secret_value()):
+        raise ValueError(_PATTERN_MESSAGES[HTTP_URL_PATTERN])
+    return url
+
+
+PublicUrl = Annotated[str, AfterValidator(refuse_url_password)]
+SecretUrl = Annotated[Secret, AfterValidator(_require_http)]
+"""An HTTP URL that may have a password, or a secret in its path or query."""
+
+
 class Section(BaseModel):
     """Base of all settings. The docstring of a field is its description for operators."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
     @classmethod
     def describe_field(cls, name: str) -> str:

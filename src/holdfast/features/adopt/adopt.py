@@ -197,7 +197,8 @@ class _NodeAdoption:
                 "to postgresql.conf and restart the server"
             )
         password = read_secret(postgres.superuser_password_file, "postgres.superuser_password_file")
-        if facts.superuser_secret is not None and not is_superuser_password(facts.superuser_secret, password):
+        stored = facts.superuser_secret
+        if stored is not None and not is_superuser_password(stored.get_secret_value(), password):
             reasons.append(
                 "role postgres has another password than postgres.superuser_password_file, and the agent would "
                 f"replace it: write the current password into {postgres.superuser_password_file} on every host"

@@ -19,6 +19,7 @@ from psycopg.conninfo import make_conninfo
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.features.adopt.types import FormerSlot, LoginRole, Parameter, ServerFacts, Slot, WalSenderInfo
 from holdfast.postgres.authentication import IS_PRIVILEGED_SQL, RULES_QUERY, build_hba_rules
@@ -150,7 +151,7 @@ class RunningServer:
             slots=tuple(Slot(*row) for row in await self.fetch(_SLOTS_QUERY)),
             senders=await self.list_senders(),
             applications=frozenset(applications),
-            superuser_secret=secret,
+            superuser_secret=None if secret is None else Secret(secret),
             login_roles=tuple(LoginRole(name, frozenset(groups), *flags) for name, groups, *flags in roles),
             hba_rules=build_hba_rules(await self.fetch(RULES_QUERY)),
             unencrypted_count=unencrypted_count,

@@ -13,6 +13,7 @@ from holdfast.core.model.inventory import DatabaseInventory
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
 from holdfast.core.model.role_lookup import HbaRule
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.server_view import Upstream
 
 ADOPTION_DCS_KEY: Final = "adoption"
@@ -79,7 +80,7 @@ class ServerFacts:
     senders: tuple[WalSenderInfo, ...]
     applications: frozenset[str]
     """The ``application_name`` of every session."""
-    superuser_secret: str | None
+    superuser_secret: Secret | None
     login_roles: tuple[LoginRole, ...]
     hba_rules: tuple[HbaRule, ...]
     """The rules for TCP connections."""

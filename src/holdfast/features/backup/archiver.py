@@ -24,6 +24,7 @@ from holdfast.core.model.errors import BackupError, DcsUnavailableError, Holdfas
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.backup import archive_rules as rules
 from holdfast.features.backup.archive_command import find_archived_lsn, queue_inherited_segments
@@ -160,7 +161,7 @@ class Archiver:
             instance.layout.data_dir,
             instance.layout.socket_dir,
             instance.settings.port,
-            instance.password,
+            Secret(instance.password),
             instance.installation.major,
         )
         async with self._repository_lock:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.core.model.secret import Secret, shorten_urls
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.programs import run_executable
 from holdfast.system.commands import get_operator_environment
@@ -31,7 +32,7 @@ _PBKDF2_ITERATIONS = 600_000
 _REQUIRED_BY = "an encrypted backup repository"
 
 
-async def read_passphrase(settings: BackupSettings) -> str | None:
+async def read_passphrase(settings: BackupSettings) -> Secret | None:
     """Return the passphrase, or None if none is configured. Raises `ConfigurationError` and `BackupError`."""
     if settings.key_file is not None:
         setting = "backup.key_file"
@@ -46,13 +47,13 @@ async def read_passphrase(settings: BackupSettings) -> str | None:
         except TimeoutError:
             raise BackupError(f"{setting} timed out after {_KEY_COMMAND_TIMEOUT_S} s: check the key service") from None
         if result.status != 0:
-            raise BackupError(f"{setting} failed: {result.last_error}. Check the key service")
+            raise BackupError(f"{setting} failed: {shorten_urls(result.last_error)}. Check the key service")
         passphrase = result.stdout.strip()
     else:
         return None
     if not passphrase or not passphrase.isprintable():
         raise ConfigurationError(f"{setting} must provide one line of text, such as from `openssl rand -base64 48`")
-    return passphrase
+    return Secret(passphrase)
 
 
 class DecryptionError(OSError):
@@ -85,14 +86,14 @@ class DataKey:
             raise
 
 
-def generate_wrapped_key(passphrase: str) -> str:
+def generate_wrapped_key(passphrase: Secret) -> str:
     """Return a new data key, encrypted with ``passphrase``. Takes about 0.2 s."""
     salt = os.urandom(16)
     identity = import_pyrage(_REQUIRED_BY).x25519.Identity.generate()
     return f"{salt.hex()}:{_derive_cipher(passphrase, salt).encrypt(str(identity).encode()).decode()}"
 
 
-def unwrap_key(wrapped_key: str, passphrase: str) -> DataKey | None:
+def unwrap_key(wrapped_key: str, passphrase: Secret) -> DataKey | None:
     """Return the data key, or None if the passphrase is wrong. Takes about 0.2 s."""
     from cryptography.fernet import InvalidToken
 
@@ -103,8 +104,8 @@ def unwrap_key(wrapped_key: str, passphrase: str) -> DataKey | None:
         return None
 
 
-def _derive_cipher(passphrase: str, salt: bytes) -> Fernet:
+def _derive_cipher(passphrase: Secret, salt: bytes) -> Fernet:
     from cryptography.fernet import Fernet  # large, and needed only with a repository
 
-    key = hashlib.pbkdf2_hmac("sha256", passphrase.encode(), salt, _PBKDF2_ITERATIONS)
+    key = hashlib.pbkdf2_hmac("sha256", passphrase.get_secret_value().encode(), salt, _PBKDF2_ITERATIONS)
     return Fernet(base64.urlsafe_b64encode(key))

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 
 from holdfast.core.model.errors import BackupError, RepositoryDamageError
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.session_options import build_options
 from holdfast.features.backup.engines.options import build_storage_options, build_variables, extract_error
 from holdfast.features.backup.engines.programs import find_program
@@ -72,7 +73,7 @@ class PgBackRest:
 
     settings: BackupSettings
     store: ObjectStore
-    passphrase: str | None = field(repr=False)
+    passphrase: Secret | None
     work_dir: Path
     stanza: str = STANZA
     _database: Database | None = None
@@ -255,7 +256,7 @@ class PgBackRest:
         if source is not None:
             options |= {"pg1-path": source.data_dir, "pg1-socket-path": source.socket_dir, "pg1-port": source.port}
             options["pg1-user"] = "postgres"
-            variables["PGPASSWORD"] = source.password
+            variables["PGPASSWORD"] = source.password.get_secret_value()
             variables["PGOPTIONS"] = build_options(SUPERUSER_SETTINGS, major=source.major)
         variables |= build_variables(options)
         program = find_program(self.name, "pgbackrest") or "pgbackrest"
@@ -285,7 +286,7 @@ class PgBackRest:
             "repo1-path": Path(storage["repo1-path"], self.store.prefix),
         }
         if self.passphrase is not None:
-            options |= {"repo1-cipher-type": "aes-256-cbc", "repo1-cipher-pass": self.passphrase}
+            options |= {"repo1-cipher-type": "aes-256-cbc", "repo1-cipher-pass": self.passphrase.get_secret_value()}
         return options
 
 

@@ -29,6 +29,7 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.secret import Secret
 from holdfast.features.backup import catalog, logical, routes, rules
 from holdfast.features.backup.archiver_client import ArchiverClient
 from holdfast.features.backup.configuration_recorder import ConfigurationRecorder
@@ -369,7 +370,7 @@ class BackupService:
             instance.layout.data_dir,
             instance.layout.socket_dir,
             instance.settings.port,
-            instance.password,
+            Secret(instance.password),
             instance.installation.major,
         )
         with low_priority():  # only the copy: the archiver, which this waits for, is a child of the server

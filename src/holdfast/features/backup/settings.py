@@ -9,7 +9,7 @@ from typing import Final, Self
 from pydantic import Field, field_validator, model_validator
 
 from holdfast.core.config.extension import FeatureSettings
-from holdfast.core.config.validation import HTTP_URL_PATTERN, DynamicSettings, Section
+from holdfast.core.config.validation import HTTP_URL_PATTERN, DynamicSettings, PublicUrl, Section
 
 
 class RepositorySettings(Section):
@@ -22,9 +22,9 @@ class RepositorySettings(Section):
     """File with pgBackRest's options for storage, compression and the network, as lines of `NAME=VALUE`."""
     key_file: Path | None = None
     """File with the passphrase that encrypts the repository. Keep a copy outside the cluster."""
-    key_command: tuple[str, ...] = ()
+    key_command: tuple[str, ...] = Field((), repr=False)
     """Command that prints the passphrase, such as the client of a key service; an alternative to `key_file`."""
-    s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
+    s3_endpoint: PublicUrl | None = Field(None, pattern=HTTP_URL_PATTERN)
     """S3 endpoint, such as https://s3.eu-central-1.amazonaws.com."""
     s3_region: str = Field("us-east-1", min_length=1)
     """Region for which requests are signed."""
@@ -52,7 +52,7 @@ class RepositorySettings(Section):
             r"/.+|(s3|gcs|azure|sftp)://[^/@:]+(/.*)?", self.repository
         ):
             raise ValueError(
-                f"{name} {self.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX, "
+                f"{name} is invalid: write an absolute path or s3://BUCKET/PREFIX, "
                 "or a URL that begins with gcs://, azure:// or sftp://"
             )
         if self.is_s3 and self.s3_endpoint is None:
@@ -73,7 +73,7 @@ class BackupSettings(RepositorySettings):
     """An independent second repository, with its own `repository`, `options_file`, `key_*` and `s3_*` settings."""
     peer_repository: str | None = None
     """The other region's repository, or a replica of it, with the same key and credentials. Default: `repository`."""
-    peer_s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
+    peer_s3_endpoint: PublicUrl | None = Field(None, pattern=HTTP_URL_PATTERN)
     """S3 endpoint of `peer_repository`. Default: `s3_endpoint`."""
     peer_s3_region: str | None = Field(None, min_length=1)
     """Region for which requests to `peer_repository` are signed. Default: `s3_region`."""

@@ -12,6 +12,7 @@ from pydantic import JsonValue
 
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
+from holdfast.core.model.secret import Secret
 
 BACKUP_SUMMARY_DCS_KEY: Final = "backup-summary"
 REPOSITORY_FORMAT = 1
@@ -46,7 +47,7 @@ class BackupSource:
     data_dir: Path
     socket_dir: Path
     port: int
-    password: str = field(repr=False)
+    password: Secret
     major: int
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from pydantic import Field, field_validator
 
 from holdfast.core.config.extension import FeatureSettings
-from holdfast.core.config.validation import HTTP_URL_PATTERN, UPLOAD_URL_PATTERN, DynamicSettings, Section
+from holdfast.core.config.validation import HTTP_URL_PATTERN, UPLOAD_URL_PATTERN, DynamicSettings, PublicUrl, Section
 
 
 class CaptureSettings(Section):
@@ -34,14 +34,14 @@ class CaptureSettings(Section):
     """Total size of the captures to keep. The newest one is always kept."""
     recipients: tuple[str, ...] = ()
     """age public keys (`age1…`) to which captures, and the WAL and rows of lost transactions, are encrypted."""
-    upload_url: str | None = Field(None, pattern=UPLOAD_URL_PATTERN)
+    upload_url: PublicUrl | None = Field(None, pattern=UPLOAD_URL_PATTERN)
     """Upload destination: `ssh://USER@HOST[:PORT]/DIRECTORY` or `s3://BUCKET[/PREFIX]`. The rejoin waits for the upload
     as for the capture."""
     ssh_key_file: Path | None = None
     """Private key for ssh. Default: that of the agent's user."""
     ssh_options: tuple[str, ...] = ()
     """Additional ssh_config options, such as `UserKnownHostsFile=/etc/holdfast/known_hosts`."""
-    s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
+    s3_endpoint: PublicUrl | None = Field(None, pattern=HTTP_URL_PATTERN)
     """S3 endpoint, such as https://s3.eu-central-1.amazonaws.com."""
     s3_region: str = Field("us-east-1", min_length=1)
     """Region for which requests are signed."""
@@ -49,7 +49,7 @@ class CaptureSettings(Section):
     """File with the access key ID and the secret key, separated by white space."""
     s3_ca_file: Path | None = None
     """CA certificate for an https endpoint."""
-    snapshot_command: tuple[str, ...] = ()
+    snapshot_command: tuple[str, ...] = Field((), repr=False)
     """Command that takes a volume snapshot before crash recovery of a primary, a rewind or a clone."""
     snapshot_timeout_s: float = Field(60.0, gt=0, le=3600)
     """Time after which the command and its children are killed."""

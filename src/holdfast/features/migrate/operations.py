@@ -7,7 +7,7 @@ import re
 import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import reduce
 from pathlib import Path
 from typing import Final
@@ -73,7 +73,7 @@ class MigrationTarget:
     """The database of a command, and its options. ``dsn`` may contain a password."""
 
     cluster: ClusterClient
-    dsn: str
+    dsn: str = field(repr=False)
     limits: MigrationLimits
     progress: Progress
     dry_run: bool = False

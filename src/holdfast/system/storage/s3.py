@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.secret import Secret
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Store
@@ -28,7 +29,7 @@ class S3Credentials:
     """S3 access key."""
 
     access_key_id: str
-    secret: str
+    secret: Secret
 
     @classmethod
     def read(cls, path: Path, section: str = "capture") -> S3Credentials:
@@ -40,7 +41,7 @@ class S3Credentials:
             raise ConfigurationError(f"{section}.s3_key_file {path}: {reason}") from error
         if len(fields) != 2:
             raise ConfigurationError(f"{section}.s3_key_file {path} must hold two words: the key ID and its secret")
-        return cls(fields[0], fields[1])
+        return cls(fields[0], Secret(fields[1]))
 
 
 def open_bucket(
@@ -72,7 +73,7 @@ def open_bucket(
         endpoint=endpoint.rstrip("/"),
         region=region,
         access_key_id=credentials.access_key_id,
-        secret_access_key=credentials.secret,
+        secret_access_key=credentials.secret.get_secret_value(),
         virtual_hosted_style_request=False,
         checksum_algorithm="SHA256",
         client_options=options,

@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
+from holdfast.core.model.secret import Secret
 from holdfast.features.backup.pgbackrest import PgBackRest
 from holdfast.features.backup.repository import (
     CommittedHistory,
@@ -132,7 +133,7 @@ async def setup(settings: BackupSettings, open_path: Path, tmp_path: Path) -> As
     server.init()
     server.run("pg_resetwal", "--wal-segsize=4", f"--next-wal-file={TIMELINE:08X}{9:016X}", str(server.data))
     (server.data / "postgresql.auto.conf").write_text("fsync = off\n")
-    source = BackupSource(server.data, server.home, server.port, secrets.token_hex(8), installation.major)
+    source = BackupSource(server.data, server.home, server.port, Secret(secrets.token_hex(8)), installation.major)
     try:
         await server.start()
         await server.sql("UPDATE pg_database SET datistemplate = false")
@@ -254,12 +255,12 @@ async def test_cancelled_backup_leaves_no_process_and_can_be_expired(setup: Setu
     running = asyncio.create_task(setup.back_up())
     while not (labels := await setup.engine.list_labels()):
         await asyncio.wait([running], timeout=0.01)
-    processes = find_processes(setup.source.password)
+    processes = find_processes(setup.source.password.get_secret_value())
     assert processes
     running.cancel()
     await asyncio.wait([running])
     assert running.cancelled()
-    while find_processes(setup.source.password):  # noqa: ASYNC110  # killed processes take a moment to exit
+    while find_processes(setup.source.password.get_secret_value()):  # noqa: ASYNC110  # killed processes take a moment to exit
         await asyncio.sleep(0.01)
     await setup.engine.expire(labels)
     assert await setup.engine.list_labels() == set()

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.core.model.secret import Secret
 from holdfast.features.backup.agent import set_dumping
 from holdfast.features.backup.keys import generate_wrapped_key, unwrap_key
 from holdfast.features.backup.logical import dump_databases, fetch_dumps, send_feedback, verify_dumps
@@ -29,7 +30,7 @@ pytestmark = [pytest.mark.live, pytest.mark.extended]
 def store(tmp_path: Path) -> ObjectStore:
     (tmp_path / "repository").mkdir()
     plain = open_store(BackupSettings(repository=str(tmp_path / "repository")))
-    return replace(plain, key=unwrap_key(generate_wrapped_key("passphrase"), "passphrase"))
+    return replace(plain, key=unwrap_key(generate_wrapped_key(Secret("passphrase")), Secret("passphrase")))
 
 
 async def test_dump_is_fetched_intact_or_not_at_all(lab: Lab, store: ObjectStore, tmp_path: Path) -> None:

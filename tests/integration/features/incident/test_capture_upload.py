@@ -19,6 +19,7 @@ import pytest
 
 from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.secret import Secret
 from holdfast.features.incident.capture.repository import FILES_DIR, MANIFEST_FILE, read_capture, verify_capture
 from holdfast.features.incident.capture.upload import CaptureUploader, create_uploader
 from holdfast.features.incident.manifest import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState
@@ -67,7 +68,7 @@ def ignore_progress(step: str, share: float | None) -> None:
 
 def s3_uploader(place: FakeStorage, base: Path, **more: object) -> CaptureUploader:
     key_file = base / "key"
-    key_file.write_text(f"{KEY.access_key_id}\n{KEY.secret}\n")
+    key_file.write_text(f"{KEY.access_key_id}\n{KEY.secret.get_secret_value()}\n")
     destination = {"directory": base, "upload_url": "s3://evidence/clusters/main/"}
     credentials = {"s3_endpoint": place.endpoint, "s3_key_file": key_file}
     result = create_uploader(CaptureSettings.model_validate({**destination, **credentials, **more}), base, "n1")
@@ -77,7 +78,7 @@ def s3_uploader(place: FakeStorage, base: Path, **more: object) -> CaptureUpload
 
 # signatures
 
-AMAZON = S3Credentials("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
+AMAZON = S3Credentials("AKIAIOSFODNN7EXAMPLE", Secret("wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"))
 AT = datetime(2013, 5, 24, tzinfo=UTC)
 
 

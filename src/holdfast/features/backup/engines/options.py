@@ -70,7 +70,7 @@ def _build_s3_options(settings: RepositorySettings) -> dict[str, str]:
     if settings.s3_key_file is not None:
         credentials = S3Credentials.read(settings.s3_key_file, "backup")
         options["repo1-s3-key"] = credentials.access_key_id
-        options["repo1-s3-key-secret"] = credentials.secret
+        options["repo1-s3-key-secret"] = credentials.secret.get_secret_value()
     if settings.s3_ca_file is not None:
         options["repo1-storage-ca-file"] = str(settings.s3_ca_file)
     return options

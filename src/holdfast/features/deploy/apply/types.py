@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 from pydantic import AfterValidator, Field, model_validator
 
 from holdfast.core.config.settings import ClusterName, InitdbOptions, ZoneName
-from holdfast.core.config.validation import DynamicSettings
+from holdfast.core.config.validation import DynamicSettings, PublicUrl
 from holdfast.core.model.cluster_state import NodeName, NodeOperation
 
 OWN_ROLE_PREFIX: Final = "holdfast_"
@@ -96,7 +96,7 @@ class DeclaredBackup(DynamicSettings):
 
     repository: str
     """A directory that all nodes share, or ``s3://BUCKET/PREFIX``."""
-    s3_endpoint: str | None = None
+    s3_endpoint: PublicUrl | None = None
     s3_region: str | None = None
     s3_key_file: Path | None = None
     s3_ca_file: Path | None = None

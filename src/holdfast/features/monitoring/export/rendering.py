@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -31,8 +31,8 @@ _TEMPLATES.filters["quote"] = lambda value: json.dumps(value, ensure_ascii=False
 class ExportOptions:
     """The options that apply to all clusters in a directory. An empty URL leaves its receivers unconfigured."""
 
-    webhook_url: str = ""
-    escalation_url: str = ""
+    webhook_url: str = field(default="", repr=False)
+    escalation_url: str = field(default="", repr=False)
     runbook_url: str = "docs/runbooks/alerts.md"
     alertmanagers: tuple[str, ...] = ("localhost:9093",)
 
