@@ -35,6 +35,7 @@ from holdfast.core.config.settings import ClientApiSettings, NodeSettings, Proxy
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.core.config.validation import Section
 from holdfast.core.model.api_version import API_PREFIX
+from holdfast.core.model.secret import Secret
 from holdfast.features.backup.metrics import BACKUP_METRICS
 from holdfast.features.deploy.apply import types as declared_types
 from holdfast.features.monitoring.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
@@ -78,7 +79,7 @@ ENVIRONMENT = {
     "HOLDFAST_ROLE": "Passed to `hooks.on_role_change`: `primary`, `standby` or `stopped`.",
     "HOLDFAST_FORMER_ROLE": "Passed to `hooks.on_role_change`: the previous role, or `unknown` after a start.",
 }
-TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
+TYPE_NAMES = {str: "string", Secret: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
 PROCESSES: dict[str, type[BaseModel]] = {"agent": NodeSettings, "witness": WitnessSettings, "proxy": ProxySettings}
 MAIN_SETTINGS = {
     "Cluster and nodes": (

@@ -7,6 +7,8 @@ import re
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from holdfast.core.model.secret import shorten_urls
+
 REDACTED = "***"
 _SETTING = re.compile(r"\A(\s*#?\s*)([A-Za-z_][\w.]*)(\s*=\s*|\s+)(.*?)(\s*)\Z", re.DOTALL)
 _SENSITIVE = re.compile(r"passw|passphrase|secret|token|access_key|credential", re.IGNORECASE)
@@ -28,12 +30,12 @@ def redact_configuration(text: str) -> str:
 
 
 def redact_text(text: str) -> str:
-    """Redact passwords in URLs and values that follow a keyword such as ``password``.
+    """Redact passwords in URLs, paths of HTTP URLs, and values that follow a keyword such as ``password``.
 
     Other secrets are not detected.
     """
     text = _LITERAL.sub(lambda m: f"{m[1]}{m[2]}'{REDACTED}'", text)
-    text = _redact_user_info(text)
+    text = _redact_user_info(shorten_urls(text))
     return _ASSIGNMENT.sub(rf"\1{REDACTED}", text)
 
 
@@ -53,7 +55,7 @@ def _redact_line(line: str) -> str:
         return REDACTED + line[len(line.rstrip("\r\n")) :]
     before, name, separator, value, after = match.groups()
     if not _SENSITIVE.search(name + value):
-        return _redact_user_info(line)
+        return _redact_user_info(shorten_urls(line))
     redacted = _redact_conninfo(value) if name.lower() == "primary_conninfo" else REDACTED
     return f"{before}{name}{separator}'{redacted}'{after}"
 

@@ -10,9 +10,10 @@ import os
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.model.quoting import escape_for_terminal
+from holdfast.core.model.quoting import replace_controls
 
 MAX_READ_BYTES: Final = 256 * 1024
+_MAX_LINES: Final = 5000
 MAX_LINE_CHARACTERS: Final = 1280
 """Room for a prefix and the 1024 bytes of a crashed backend's statement."""
 
@@ -31,5 +32,5 @@ def read_log_tail(path: Path, start: int = 0, max_bytes: int = MAX_READ_BYTES) -
         return ""
     if position > start:  # the middle of a message must not pass for the beginning of a line
         data = data.partition(b"\n")[2]
-    lines = data.decode(errors="replace").replace("\r", " ").split("\n")
-    return "\n".join(escape_for_terminal(line[:MAX_LINE_CHARACTERS])[:MAX_LINE_CHARACTERS] for line in lines)
+    lines = replace_controls(data.decode(errors="replace")).rsplit("\n", _MAX_LINES)[-_MAX_LINES:]
+    return "\n".join(line[:MAX_LINE_CHARACTERS] for line in lines)

@@ -13,6 +13,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.secret import REVEAL, Secret
 from holdfast.dcs.event_log import EventLog
+from holdfast.postgres.redaction import redact_configuration, redact_text
 from holdfast_lab.memory_dcs import MemoryDcs
 
 URL = "http://ops:canary@host/canary?key=canary"
@@ -63,3 +64,8 @@ async def test_events_of_hooks_do_not_show_urls() -> None:
         await hooks._post_all(change)
     assert [event.detail["ok"] for event in event_log.recent] == [True, True, False, False, False, False]
     assert "canary" not in str(event_log.recent)
+
+
+def test_captures_do_not_show_the_path_of_a_url() -> None:
+    assert redact_text(f"curl {URL} -s") == "curl http://host -s"
+    assert redact_configuration(f"archive_command = 'curl {URL}'\n") == "archive_command = 'curl http://host'\n"

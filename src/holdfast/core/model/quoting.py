@@ -55,6 +55,11 @@ def escape_for_terminal(text: str) -> str:
     return _TERMINAL_CONTROL.sub(_escape, text)
 
 
+def replace_controls(text: str) -> str:
+    """Replace what `escape_for_terminal` escapes by spaces, which is fast however many there are."""
+    return _TERMINAL_CONTROL.sub(" ", text)
+
+
 def _quote_part(name: str) -> str:
     text = name.replace('"', '""')
     if _CONTROL.search(text) is None:

@@ -11,7 +11,7 @@ from pydantic_core import core_schema
 REVEAL: Final = {"reveal": True}
 """The ``context`` with which pydantic serializes the value of a `Secret`, for a file or process that needs it."""
 
-_URL: Final = re.compile(r"\b(https?://)(?:[^\s/]*@)?([^\s/?#]*)\S*")
+_URL: Final = re.compile(r"""\b(https?://)(?:[^\s/]*@)?([^\s/?#'"]*)[^\s'"]*""")
 
 
 class Secret(SecretStr):
