@@ -220,7 +220,8 @@ class TraceEventLog(EventLog):
     async def run(self) -> None:
         await asyncio.get_running_loop().create_future()
 
-    async def flush(self) -> None: ...
+    async def flush(self) -> bool:
+        return True
 
 
 class SimulatedPeerClient:
