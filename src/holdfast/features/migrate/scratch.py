@@ -12,6 +12,7 @@ import re
 import secrets
 import tempfile
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,11 +22,13 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.features.migrate.session import MigrationSession
+from holdfast.features.migrate.session import CATALOG_PATH, MigrationSession
 from holdfast.features.migrate.types import PREFIX, MigrationRefusedError
 from holdfast.postgres.installation import find_installation
+from holdfast.postgres.inventory import bind_fetch
 from holdfast.postgres.isolated_server import IsolatedServer, open_isolated_server
 from holdfast.postgres.programs import run_executable, run_program
+from holdfast.postgres.schema_dump import DefinitionsChangedError, dump_unchanged
 from holdfast.system.account import resolve_os_user
 
 SKIP_HINT: Final = "use --direct, which runs the file as written without a rehearsal"
@@ -94,7 +97,12 @@ class ScratchServer:
         user = source.connection.info.user
         await self._create_globals(user, {*roles, *more_roles}, tablespaces)
         options = [f"--exclude-schema={PREFIX}*", f"--lock-wait-timeout={round(1000 * source.limits.lock_wait_s)}"]
-        script = await self.dump(source.dsn, "--no-owner", "--no-privileges", *options, *excluded)
+        dump = partial(self.dump, source.dsn, "--no-owner", "--no-privileges", *options, *excluded)
+        try:
+            async with source.setting("search_path", CATALOG_PATH):
+                script = await dump_unchanged(bind_fetch(source.connection), dump)
+        except DefinitionsChangedError as error:
+            raise MigrationRefusedError(f"cannot copy the schema: {error}. Try again, or {SKIP_HINT}") from error
         async with self._create_database("template0", user) as dsn:
             await self.run_as_superuser(dsn, f"ALTER SCHEMA public OWNER TO {quote_identifier(user)}")
             async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, prepare_threshold=None) as owner:

@@ -13,6 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
+from holdfast.core.model.session_options import build_options
 from holdfast.features.upgrade.timeouts import UpgradeCopyTimeouts
 from holdfast.features.upgrade.types import DatabaseFacts, InstallationFacts, Locale, Refusal, ServerFacts
 from holdfast.features.upgrade.untrusted_code import UNTRUSTED_CODE
@@ -20,10 +21,13 @@ from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.inventory import read_database_inventory, read_inventory
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.schema import FIRST_NORMAL_OID
+from holdfast.postgres.schema_dump import DefinitionsChangedError, dump_unchanged
 from holdfast.postgres.session import Connection, format_error
 
 COPY_ROLE: Final = "holdfast_upgrade_copy"
 _SLOT: Final = "upgrade_copy"
+_STOP_ON_ERROR: Final = "\\set ON_ERROR_STOP on\n"
+"""After a failed statement, a name could resolve to another object than the one that was checked."""
 
 _SERVER_QUERY = """
 SELECT pg_read_file(current_setting('hba_file')), (SELECT setting FROM pg_config WHERE name = 'BINDIR'),
@@ -169,25 +173,28 @@ class CopySource:
     async def dump_schema(self) -> tuple[str, list[Refusal]]:
         """Return a psql script that creates this database, or the reasons why a superuser must not run that.
 
-        The check and the dump share a snapshot, so that an object cannot be added between them.
+        The check for untrusted code holds for exactly this script.
         """
-        await self.fetch("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        try:
-            ((database, snapshot),) = await self.fetch("SELECT current_database(), pg_export_snapshot()")
+        ((database,),) = await self.fetch("SELECT current_database()")
+
+        async def check_and_dump(snapshot: str) -> tuple[str, list[Refusal]]:
             if found := await self.fetch(UNTRUSTED_CODE):
                 return "", [Refusal(f"in database {database}, {problem}", fix) for problem, fix in found]
-            options = ["--schema-only", "--no-tablespaces", "--no-subscriptions", f"--snapshot={snapshot}"]
+            options = ["--schema-only", "--no-tablespaces", "--no-subscriptions", snapshot]
             if database in ("postgres", "template1"):  # initdb creates these
-                return f"\\connect {database}\n" + await self._dump("pg_dump", *options), []
-            return await self._dump("pg_dump", "--create", *options), []
-        finally:
-            await self.fetch("ROLLBACK")
+                return f"{_STOP_ON_ERROR}\\connect {database}\n" + await self._dump("pg_dump", *options), []
+            return _STOP_ON_ERROR + await self._dump("pg_dump", "--create", *options), []
+
+        try:
+            return await dump_unchanged(self.fetch, check_and_dump)
+        except DefinitionsChangedError as error:
+            problem = f"in database {database}, {error}, so it is not safe to restore as a superuser"
+            return "", [Refusal(problem, "stop the schema changes, and try again")]
 
     async def _dump(self, program: str, *options: str) -> str:
         ((bin_dir,),) = await self.fetch("SELECT setting FROM pg_config WHERE name = 'BINDIR'")
-        settings = "-c role=none"
-        if self._connection.info.server_version >= 170000:  # another role may own the function of a login trigger
-            settings += " -c event_triggers=off"
+        # Another role may own the function of a login trigger.
+        settings = build_options({"event_triggers": "off"} if self._connection.info.server_version >= 170000 else {})
         return await run_dump(f"{bin_dir}/{program}", self._dsn, settings, *options)
 
     async def begin_copy(self, secret: str) -> None:

@@ -236,12 +236,24 @@ SELECT format('the setting %s would make the subscription apply all rows as that
 """
 INSTALLED_AT: Final = f"obj_description(to_regnamespace('{NAME}'), 'pg_namespace')::timestamptz"
 """A time after the commit of `INSTALL`, or NULL."""
-UNRESTRICTED_STATEMENTS: Final = f"""
-SELECT format('process %s runs a statement that began before schema changes were blocked', pid), 'cancel it'
-  FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
- WHERE datname = current_database() AND state = 'active' AND query_start < {INSTALLED_AT} AND NOT rolsuper
+UNRESTRICTED_SESSIONS: Final = f"""
+SELECT format('process %s runs a transaction that began before schema changes were blocked', pid), 'end it'
+  FROM pg_stat_activity
+ WHERE datname = current_database() AND usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper)
+   AND least(xact_start, CASE WHEN state = 'active' THEN query_start END,
+             CASE WHEN backend_type = 'walsender' AND state <> 'idle' THEN backend_start END) < {INSTALLED_AT}
 """
-"""Problem and fix for each statement for which the event triggers do not fire."""
+"""Problem and fix for each session that may have changed the schema, or can do so without firing the event triggers.
+
+Within a transaction, a session learns of new triggers only when it takes a lock. A WAL sender shows no ``xact_start``.
+"""
+PREPARED_TRANSACTIONS: Final = (
+    "SELECT transaction::text, gid FROM pg_prepared_xacts WHERE database = current_database()"
+)
+IS_INSTALLED: Final = (
+    f"SELECT 1 FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner WHERE nspname = '{NAME}' AND rolsuper"
+)
+"""Returns a row if the schema exists and is a superuser's; another role could have put its own code there."""
 
 _OWN_ROLES: Final = f"'^(holdfast_replication|{NAME})$|{LOGIN_PATTERN}'"
 _PRIVILEGES: Final = f"""ARRAY(

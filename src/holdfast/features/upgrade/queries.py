@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, TypeVar
@@ -73,6 +74,24 @@ SELECT name, setting::int, used FROM pg_settings JOIN (VALUES
 ) AS limits (name, used) USING (name)
 """
 """The limits of which each database needs one unit, with the number that is used or kept in reserve."""
+_USES_OBJECTS: Final = re.compile(rf"(?<![\w'\"]){NAME}\.")
+_NOT_INSTALLED: Final = f"schema {NAME} is missing or belongs to another role: run `holdfast upgrade major abort`"
+
+
+class _FencedSession(Session):
+    """A session that verifies the upgrade's schema before each use.
+
+    The owner of a database can give its name to a new one, and create functions under the upgrade's names there.
+    """
+
+    async def fetch(self, query: str, *values: object) -> Rows:
+        if query != objects.INSTALL and _USES_OBJECTS.search(query):
+            await self.require_installed()
+        return await super().fetch(query, *values)
+
+    async def require_installed(self) -> None:
+        if not await self.fetch(objects.IS_INSTALLED):
+            raise PostgresError(f"in {self.label}, {_NOT_INSTALLED}")
 
 
 async def _read_version(
@@ -103,9 +122,9 @@ class ReplicatedDatabases:
 
     def __init__(self, dsn: str, databases: Sequence[str]) -> None:
         self._dsn = dsn
-        self._sessions = {name: Session(dsn, name) for name in databases}
-        self._snapshots = {name: Session(dsn, name) for name in databases}
-        self._shared = self._sessions.get(DATABASE) or Session(dsn, DATABASE)
+        self._sessions = {name: _FencedSession(dsn, name) for name in databases}
+        self._snapshots = {name: _FencedSession(dsn, name) for name in databases}
+        self._shared = self._sessions.get(DATABASE) or _FencedSession(dsn, DATABASE)
         self._sequences: dict[str, list[str]] = {}
 
     @classmethod
@@ -119,7 +138,7 @@ class ReplicatedDatabases:
             for session in (self._shared, *self._sessions.values(), *self._snapshots.values()):
                 await session.aclose()
 
-    async def _for_each(self, action: Callable[[Session], Awaitable[T]]) -> dict[str, T]:
+    async def _for_each(self, action: Callable[[_FencedSession], Awaitable[T]]) -> dict[str, T]:
         return dict(zip(self._sessions, await gather_all(map(action, self._sessions.values())), strict=True))
 
     async def find_refusals(self) -> list[Refusal]:
@@ -136,8 +155,8 @@ class ReplicatedDatabases:
             found += await check_keyless_tables(session, objects.RELATIONS)
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         for database in await self._list_templates():
-            async with self._open_template(database) as session:
-                found = list(check_objects(await read_database_inventory(session.fetch)))
+            async with self._open_template(database) as template:
+                found = list(check_objects(await read_database_inventory(template.fetch)))
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         return refusals
 
@@ -145,7 +164,9 @@ class ReplicatedDatabases:
         """Return the ways in which a restore or a subscription could run another role's code as a superuser."""
         refusals: list[Refusal] = []
         for database, session in self._sessions.items():
-            found = await session.fetch(objects.UNRESTRICTED_STATEMENTS)  # first, because one may commit meanwhile
+            # In this order, because a session can prepare its transaction, and that can commit meanwhile.
+            found = await session.fetch(objects.UNRESTRICTED_SESSIONS)
+            found += await _wait_for_prepared_transactions(session)
             found += await session.fetch(UNTRUSTED_CODE)
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         return refusals
@@ -242,6 +263,8 @@ class ReplicatedDatabases:
                 raise PostgresError(f"database {database} has no subscription {NAME}")
             try:
                 async with await connect(conninfo, {"synchronous_commit": "on"}, replication="database") as remote:
+                    if not await (await remote.execute(objects.IS_INSTALLED.encode())).fetchall():
+                        raise PostgresError(f"in database {database} of the other cluster, {_NOT_INSTALLED}")
                     await remote.execute(statement.encode())
             except psycopg.Error as error:
                 raise PostgresError(f"database {database} of the other cluster: {format_error(error)}") from error
@@ -304,7 +327,8 @@ class ReplicatedDatabases:
             raise PostgresError(f"writes are in progress by {writer}. End long transactions and try again")
 
     async def read_sequences(self) -> SequenceStates:
-        async def read(session: Session) -> dict[str, tuple[int, bool]]:
+        async def read(session: _FencedSession) -> dict[str, tuple[int, bool]]:
+            await session.require_installed()  # only its event triggers keep a view from taking a sequence's name
             return await read_sequences(session, await self._list_sequences(session))
 
         return await self._for_each(read)
@@ -470,7 +494,7 @@ class ReplicatedDatabases:
         Covers every database, because one may have been renamed or copied. Does not contact the other cluster.
         """
         for (database,) in await self._shared.fetch(_ALL_DATABASES):
-            self._sessions.setdefault(database, Session(self._dsn, database))
+            self._sessions.setdefault(database, _FencedSession(self._dsn, database))
         has_role = await self._shared.fetch_value("SELECT to_regrole(%s)", NAME)
         is_own = f"database = current_database() AND slot_name ~ '{objects.SLOT_PATTERN}'"
         for session in self._sessions.values():
@@ -484,14 +508,19 @@ class ReplicatedDatabases:
             await self._for_each(_remove_objects)
 
 
-async def _is_installed(session: Session) -> bool:
-    """Return whether the schema exists and is the superuser's; another role could have put its own code there."""
-    query = "SELECT 1 FROM pg_namespace WHERE nspname = %s AND pg_get_userbyid(nspowner) = current_user"
-    return bool(await session.fetch(query, NAME))
+async def _wait_for_prepared_transactions(session: Session) -> Rows:
+    """Return the problem and the fix for each one that stays open. Nothing shows when it began, or what it changed."""
+    xids = await session.fetch_column(objects.PREPARED_TRANSACTIONS)
+    still_open = f"{objects.PREPARED_TRANSACTIONS} AND transaction::text = ANY (%s::text[])"
+    await session.wait_for(f"SELECT 1 WHERE NOT EXISTS ({still_open})", _TIMEOUTS.retry_interval_ms, xids)
+    return [
+        (f"prepared transaction {quote_literal(name)} may contain schema changes", "commit it or roll it back")
+        for _, name in await session.fetch(still_open, xids)
+    ]
 
 
 async def _prepare_database(session: Session) -> None:
-    if not await _is_installed(session):
+    if not await session.fetch(objects.IS_INSTALLED):
         await session.fetch(objects.INSTALL)
     if now := await session.fetch_value(f"SELECT now()::text WHERE {objects.INSTALLED_AT} IS NULL"):
         await session.fetch(f"COMMENT ON SCHEMA {NAME} IS {quote_literal(now)}")
@@ -512,7 +541,7 @@ async def _prepare_database(session: Session) -> None:
 
 
 async def _remove_objects(session: Session) -> None:
-    if not await _is_installed(session):
+    if not await session.fetch(objects.IS_INSTALLED):
         return
     for (table,) in await session.fetch("SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s", NAME):
         await session.alter(table, f"DROP TRIGGER {NAME} ON {table}")

@@ -76,8 +76,10 @@ def build_is_dumped(catalog: str, oid: str) -> str:
 
 
 FOREIGN_CODE: Final = _QUERY.substitute(
-    # An import omits event triggers.
-    is_untrusted_routine=build_is_dumped("o.classid", "o.objid") + " AND u.classid <> 'pg_event_trigger'::regclass",
+    # An import omits event triggers. The owner of an extension can add its own function to it, which the comparison
+    # would run in the source as the import's role.
+    is_untrusted_routine=f"""u.classid <> 'pg_event_trigger'::regclass
+        AND ({build_is_dumped("o.classid", "o.objid")} OR NOT pg_has_role(a.oid, current_user, 'MEMBER'))""",
     is_untrusted_expression=build_is_dumped("coalesce(c.tableoid, t.tableoid)", "coalesce(c.oid, t.oid)"),
 )
 """The same for a database of another server, whose superusers' code is not trusted either."""

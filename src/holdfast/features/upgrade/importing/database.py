@@ -76,7 +76,7 @@ class DatabaseCopy:
         async with target.transaction(exchange):
             await target.fetch(script)
             await target.fetch(f"RESET ALL; {exchange}")
-            # pg_dump reads some definitions outside its snapshot.
+            # The subscription relies on this result, and this version may resolve a name differently.
             if problem := await target.fetch_value(FOREIGN_CODE):
                 raise PostgresError(f"in {self.source.label}, {problem}: undo that change")
             await target.fetch(f"{objects.CREATE_STATE}; {objects.CREATE_FENCE}")

@@ -80,10 +80,6 @@ SELECT extname, relation::regclass::text, condition, row_security_active(relatio
  WHERE c.oid = relation AND relkind <> 'S'
 """
 """The tables in which extensions keep users' rows, the clause that selects those, and whether any can be hidden."""
-UNVALIDATED_CHECKS: Final = f"""
-SELECT name, conname, pg_get_expr(conbin, conrelid) FROM {RELATIONS} JOIN pg_constraint ON conrelid = c.oid
- WHERE relkind = 'r' AND contype = 'c' AND NOT convalidated
-"""
 HAS_MONEY: Final = """
 SELECT 1 FROM pg_attribute WHERE atttypid = ANY ('{money, _money}'::regtype[])
 UNION SELECT 1 FROM pg_type WHERE typbasetype = ANY ('{money, _money}'::regtype[])
@@ -118,8 +114,11 @@ SELECT format('%s %I on table %s would fire for the statements of the import', k
        UNION ALL SELECT 'trigger', tgname, tgrelid, tgenabled FROM pg_trigger) AS fired (kind, object, relation, mode)
     ON relation = c.oid WHERE mode IN ('A', 'R') AND (kind = 'rule' OR relpersistence = 'u')
 UNION ALL
-SELECT format('constraint %I is NOT VALID, but would be checked for every copied row', conname), 'validate it'
-  FROM pg_constraint WHERE NOT convalidated AND (contypid <> 0 OR contype = 'n')
+SELECT format('constraint %s is NOT VALID, but would be checked for every copied row',
+              (pg_identify_object(tableoid, oid, 0)).identity), 'validate it, or drop it until the cutover'
+  FROM pg_constraint WHERE NOT convalidated
+   AND (contypid <> 0 OR contype = 'n'
+        OR contype = 'c' AND conrelid IN (SELECT oid FROM {RELATIONS} WHERE relkind = 'r'))
 UNION ALL
 SELECT format('function %s uses the untrusted language %s', c.oid::regprocedure, lanname),
        'drop it, and create it as a superuser after the cutover'

@@ -177,11 +177,8 @@ async def _check_database(session: SourceSession, cluster: Session, check: Impor
     found = await session.fetch(objects.REFUSALS)
     fix = "drop that object, and create it again after the cutover"
     found += [(problem, fix) for problem in await session.fetch_column(FOREIGN_CODE)]
-    if not found:  # these statements need the privileges, and evaluate the code
+    if not found:  # these statements need the privileges
         found += await check_keyless_tables(session, objects.LOGGED_TABLES)
-        for table, name, expression in await session.fetch(objects.UNVALIDATED_CHECKS):
-            if await session.fetch(f"SELECT 1 FROM ONLY {table} WHERE NOT ({expression}) LIMIT 1"):
-                found.append((f"rows of table {table} violate constraint {name}, and could not be copied", fix))
     found += await _check_replication_sessions(session)
     notices = await session.fetch_column(objects.NOTICES)
 

@@ -18,10 +18,11 @@ from holdfast.features.upgrade.importing import objects, rules
 from holdfast.features.upgrade.importing.types import Database, ImportState, Membership, Role, Setting, SharedObjects
 from holdfast.features.upgrade.inspection import run_dump
 from holdfast.features.upgrade.objects import CATALOGS, build_catalog_version, build_table_refusals
-from holdfast.features.upgrade.session import BEGIN_SNAPSHOT, Session
+from holdfast.features.upgrade.session import Session
 from holdfast.features.upgrade.timeouts import ImportTimeouts
 from holdfast.features.upgrade.untrusted_code import FOREIGN_CODE
 from holdfast.postgres.programs import run_executable
+from holdfast.postgres.schema_dump import DefinitionsChangedError, dump_unchanged
 from holdfast.postgres.session import DATABASE, Connection, connect
 
 _URI_KEYWORDS: Final = frozenset({"host", "port", "user", "dbname", "sslmode", "sslrootcert", "channel_binding"})
@@ -109,18 +110,21 @@ class SourceSession(Session):
                 raise PostgresError(f"in {self.label}, {problem}: run `holdfast adopt abort`, and begin again")
 
     async def dump_schema(self, bin_dir: str) -> str:
-        """Return SQL for the carried objects, after a check in the same snapshot that a superuser may run it."""
+        """Return SQL for the carried objects, after a check that a superuser may run exactly that."""
         with tempfile.TemporaryDirectory(prefix="holdfast-import-") as directory:
             archive = Path(directory, "schema")
             listing = Path(directory, "list")
-            snapshot = await self.fetch_value(f"{BEGIN_SNAPSHOT}; SELECT pg_export_snapshot()")
-            try:
+
+            async def check_and_dump(snapshot: str) -> None:
                 if problem := await self.fetch_value(FOREIGN_CODE) or await self.fetch_value(objects.REFUSALS):
                     raise HoldfastError(f"in {self.label}, {problem}: undo that change")
-                options = (*_DUMP_OPTIONS, f"--snapshot={snapshot}", f"--file={archive}")
+                options = (*_DUMP_OPTIONS, snapshot, f"--file={archive}")
                 await run_dump(f"{bin_dir}/pg_dump", self.dsn, build_options(), *options)
-            finally:
-                await self.fetch("ROLLBACK")
+
+            try:
+                await dump_unchanged(self.fetch, check_and_dump)
+            except DefinitionsChangedError as error:
+                raise HoldfastError(f"in {self.label}, {error}: stop the schema changes, and try again") from error
             entries = rules.select_entries(await _read_archive(bin_dir, archive, "--list"))
             await asyncio.to_thread(listing.write_bytes, entries.encode())
             script = await _read_archive(bin_dir, archive, f"--use-list={listing}", "--no-tablespaces", "--file=-")

@@ -46,6 +46,7 @@ CREATE MATERIALIZED VIEW login AS SELECT get_login()
 REFUSED = {
     "CREATE TABLE a (n int)": "table public.a has no replica identity",
     "ALTER TABLE notes FORCE ROW LEVEL SECURITY": "can hide rows of table public.notes",
+    "ALTER TABLE notes ADD CONSTRAINT g CHECK (id > 1) NOT VALID": "constraint g on public.notes is NOT VALID",
     "CREATE SEQUENCE b": "cannot read public.b",
     "SELECT lo_create(1); ALTER LARGE OBJECT 1 OWNER TO web": "web, which owns large objects",
     "CREATE FUNCTION c(int) RETURNS int IMMUTABLE RETURN 1; CREATE INDEX ON notes (c(id))": "run function public.c",
@@ -165,13 +166,11 @@ async def test_preflight_names_what_it_cannot_carry(servers: Servers) -> None:
     source = servers.source
     await source.run_as_provider("; ".join(REFUSED), DATABASE)
     await source.run_as_provider("CREATE DATABASE closed ALLOW_CONNECTIONS false")
-    unchecked = (
-        "CREATE TABLE t AS SELECT json '1', 1 AS n; ALTER TABLE t REPLICA IDENTITY FULL, ADD CHECK (n > 1) NOT VALID"
-    )
-    await servers.in_source(unchecked, "postgres")
+    keyless = "CREATE TABLE t AS SELECT json '1', 1 AS n; ALTER TABLE t REPLICA IDENTITY FULL"
+    await servers.in_source(keyless, "postgres")
     async with servers.open() as importer:
         text = str((await importer.check(servers.login, ["typo"])).refusals)
-        expected = (*REFUSED.values(), "--exclude closed", "--exclude typo", "has no key", "violate constraint")
+        expected = (*REFUSED.values(), "--exclude closed", "--exclude typo", "has no key")
         assert [problem for problem in expected if problem not in text] == []
         assert "apply --subscription-trigger" in text
         check = await importer.check(servers.login, ["closed", "shop.public.f"])
