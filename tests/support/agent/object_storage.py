@@ -31,7 +31,7 @@ def build_authorization_header(
     canonical = "\n".join((method, path, query, "".join(lines), ";".join(names), headers["x-amz-content-sha256"]))
     scope = f"{day}/{region}/s3/aws4_request"
     digest = hashlib.sha256(canonical.encode()).hexdigest()
-    key = f"AWS4{credentials.secret}".encode()
+    key = f"AWS4{credentials.secret.get_secret_value()}".encode()
     for part in (day, region, "s3", "aws4_request", f"AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{digest}"):
         key = hmac.digest(key, part.encode(), "sha256")
     signed = ";".join(names)
