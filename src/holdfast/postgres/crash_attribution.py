@@ -24,7 +24,7 @@ EXIT_WINDOW_MS: Final = 500
 
 # LogChildExit() in postmaster.c. PostgreSQL 18 says "client backend" instead of "server process".
 _CHILD_EXIT: Final = re.compile(
-    r"^(?!\t)(?P<prefix>(?:(?!:  ).)*+):  (?:00000: )?(?P<process>[^(\n]*) \(PID (?P<pid>\d{1,10})\) "
+    r"^(?!\t)(?P<prefix>(?:(?!:  ).)*):  (?:00000: )?(?P<process>[^(\n]*) \(PID (?P<pid>\d{1,10})\) "
     r"(?P<how>was terminated by signal (?P<signal>\d+)|exited with exit code (?P<code>\d+)).*\n"
     r"(?:(?!\t)(?:(?!:  ).)*DETAIL:  Failed process was running: (?P<statement>.*(?:\n\t.*)*))?",
     re.MULTILINE,
