@@ -26,6 +26,7 @@ from holdfast.core.model.role_lookup import (
     RoleAccess,
     RoleLookup,
 )
+from holdfast.core.model.role_version import DATABASE_STATE_SQL, ROLE_STATE_SQL
 from holdfast.core.pgwire.md5 import compute_md5_response, is_md5_secret
 from holdfast.postgres.authentication import (
     IS_PRIVILEGED_SQL,
@@ -37,19 +38,21 @@ from holdfast.postgres.authentication import (
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
-_ROLE_QUERY: Final = """
+_ROLE_QUERY: Final = f"""
 WITH RECURSIVE wanted AS (SELECT *, xmin AS row_version FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
      groups (id) AS (SELECT oid FROM wanted UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
 SELECT CASE WHEN octet_length(rolpassword) <= 8192 THEN rolpassword END,
        extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
        ARRAY(SELECT datname::text FROM pg_database d WHERE NOT has_database_privilege(wanted.oid, d.oid, 'CONNECT')),
        ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn),
+       oid::bigint, (SELECT {ROLE_STATE_SQL} FROM wanted r),
+       (SELECT json_object_agg(datname, {DATABASE_STATE_SQL})::text FROM wanted r, pg_database d),
        pg_conf_load_time()::text,
        CASE WHEN rolconnlimit = -1 AND NOT pg_is_in_recovery()
              AND NOT EXISTS (SELECT FROM pg_database WHERE datconnlimit >= 0)
              AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)
                AND CASE WHEN pg_column_compression(setconfig) IS NOT NULL OR pg_column_size(setconfig) > 8192 THEN true
-                   ELSE setconfig::text ~* '[{,"](role|session_authorization|seed|[a-z_]*libraries)=' END)
+                   ELSE setconfig::text ~* '[{{,"](role|session_authorization|seed|[a-z_]*libraries)=' END)
             THEN concat_ws(':', oid, row_version, (SELECT sum(hashoid(id)) FROM groups),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_database),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)))
@@ -91,7 +94,8 @@ class RoleReader:
     async def read(self, name: str) -> RoleLookup:
         """Return the role's credentials and the rules. Raises `PostgresError`."""
         (row,) = await self._get_session().fetch(_LOOKUP_QUERY, (name,))
-        rules_json, secret, until_s, member_of, denied, closed, configuration_time, catalog_version = row
+        rules_json, secret, until_s, member_of, denied, closed, *versions = row
+        role_id, role_state, database_states, configuration_time, catalog_version = versions
         rules = self._parse_rules(rules_json)
         access = RoleAccess(
             member_of=member_of or (),
@@ -99,6 +103,9 @@ class RoleReader:
             closed_databases=closed or (),
             can_log_in=member_of is not None,
             has_md5_secret=is_md5_secret(secret),
+            role_id=role_id or 0,
+            role_state=role_state or "",
+            database_states=json.loads(database_states or "{}"),
         )
         if access.has_md5_secret:  # the hash is enough to log in, so only `check` reveals it
             secret = None

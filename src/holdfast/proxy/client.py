@@ -29,6 +29,7 @@ from holdfast.core.model.role_lookup import (
     select_method,
     truncate_name,
 )
+from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION, RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.md5 import MD5_SALT_BYTES
 from holdfast.core.pgwire.replication import ReplicationMode, get_replication_mode
@@ -153,7 +154,7 @@ class ProxyClient(asyncio.Protocol):
     __slots__ = (
         *("__weakref__", "_address", "_buffer", "_can_restart_login", "_cancel_task", "_context", "_credentials"),
         *("_data_future", "_endpoint", "_is_lost", "_is_paused", "_login_version", "_may_send_ahead"),
-        *("_must_restart_login", "_preamble", "_provisional", "_steps", "_task", "_transport", "_user"),
+        *("_must_restart_login", "_preamble", "_provisional", "_role", "_steps", "_task", "_transport", "_user"),
         *("connected_at_s", "output", "session", "timer"),
     )
 
@@ -175,6 +176,7 @@ class ProxyClient(asyncio.Protocol):
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self._credentials: ServerCredentials | None = None  # likewise for the other methods
         self._login_version: str | None = None
+        self._role: RoleVersion | None = None  # as reported with the credentials
         self._provisional: ProvisionalLogin | None = None  # until the session takes it over
         self.session: ClientHandler | None = None
         self.connected_at_s = time.time()
@@ -349,12 +351,17 @@ class ProxyClient(asyncio.Protocol):
                 loss = classify_connection_loss(old.response_queue)
                 old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
                 old = None
-        self._login_version = None  # it describes the other cluster
+        self._login_version = self._role = None  # they describe the other cluster
+        provisional = old.provisional_login if isinstance(old, Session) else self._provisional
+        if provisional is not None:
+            provisional.role = UNKNOWN_ROLE_VERSION
         self._context = context
         self._endpoint = context.endpoints[self._endpoint.kind]
         self.restart_login()
         if isinstance(old, Session) and data is not None:
-            session = create_session(self, self._endpoint, old.login, old.process_id, old.cancel_key)
+            session = create_session(
+                self, self._endpoint, old.login, old.process_id, old.cancel_key, UNKNOWN_ROLE_VERSION
+            )
             session.defer_login(old.provisional_login)
             copy_session_state(old, session)
             self._activate_session(session, None, dict(old.reported_parameters))
@@ -587,7 +594,10 @@ class ProxyClient(asyncio.Protocol):
         # A standby would itself admit the client to what it has replayed.
         needs_primary = self._endpoint.kind is EndpointKind.WRITE and login.database != CONSOLE_DATABASE
         is_provisional = is_cached or (source is LookupSource.STANDBY and needs_primary)
-        self._provisional = ProvisionalLogin(login, self._login_steps, is_cached) if is_provisional else None
+        access = users.get_access(login.user)
+        self._role = None if access is None else access.find_version(login.database)
+        role = self._role or UNKNOWN_ROLE_VERSION
+        self._provisional = ProvisionalLogin(login, self._login_steps, is_cached, role) if is_provisional else None
         return users
 
     def _select_rule(self, attempt: LoginAttempt) -> HbaRule:
@@ -755,10 +765,16 @@ class ProxyClient(asyncio.Protocol):
             await self._start_replication(login)
             return
         self._check_database_access(login)
-        session = create_session(self, self._endpoint, login, process_id, secret)
+        versions = self._endpoint.role_versions
+        role = self._role or UNKNOWN_ROLE_VERSION
+        is_pooled = self._endpoint.settings.proxy.get_pool_mode(login.user, login.database) == "transaction"
+        if is_pooled and (self._provisional is None or self._role is None):
+            role = await versions.resolve(login, self._role)
+        session = create_session(self, self._endpoint, login, process_id, secret, role)
         key_parameters = {name: value for name, value in login.parameters.items() if name != _APPLICATION_NAME}
         key = (self._endpoint.kind, tuple(sorted(key_parameters.items())))
-        cached_parameters = context.get_cached_parameters(key)
+        # A role that has changed gets a login of its own, with the server's parameters or its refusal.
+        cached_parameters = context.get_cached_parameters((key, role if is_pooled else None))
         candidate = self._consider_reuse(session)
         needs_server = cached_parameters is None or (session.pool is None and self._endpoint.can_serve())
         if (provisional := self._provisional) is not None:
@@ -771,6 +787,7 @@ class ProxyClient(asyncio.Protocol):
                     await provisional.replace_cached(self._endpoint)
                 session.defer_login(provisional)
                 needs_server = False
+            session.accept_role(provisional.role)
         server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
         if server is None and needs_server:
             with contextlib.suppress(ServerUnavailableError):
@@ -782,8 +799,10 @@ class ProxyClient(asyncio.Protocol):
                 session.allow_reuse(candidate, server)
         if server is not None:
             parameters = dict(server.parameters)
-            context.cache_parameters(key, parameters)
+            context.cache_parameters((key, session.pool_key.role if is_pooled else None), parameters)
         else:
+            if not session.pool_key.role.role_id:
+                session.accept_role(versions.get_latest(login.user, login.database))
             application_name = login.parameters.get(_APPLICATION_NAME, "")
             parameters = {**(cached_parameters or {}), _APPLICATION_NAME: application_name}
             if self._endpoint.server_version:  # a minor upgrade changes it
@@ -857,10 +876,10 @@ class ProxyClient(asyncio.Protocol):
 
 
 def create_session(
-    client: ProxyClient, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes
+    client: ProxyClient, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes, role: RoleVersion
 ) -> Session:
     """Create a session, with read routing if the startup message or the policy selects it."""
-    session = Session(client, endpoint, login, process_id, secret)
+    session = Session(client, endpoint, login, process_id, secret, role)
     if endpoint.kind is EndpointKind.WRITE:
         policy = endpoint.routing.policy
         chosen = get_startup_route(login.parameters) or policy.find_route_override(login.user, login.database)

@@ -215,6 +215,15 @@ def build_auth_query_error() -> m.ErrorReport:
     return m.fatal("28000", "could not run authentication query", hint=hint)
 
 
+def build_replaced_role_error(user: str) -> m.ErrorReport:
+    return m.fatal(
+        "28000",
+        f'role "{user}" is not the role that this session has logged in as',
+        detail="That role was renamed or dropped, and another one has its name.",
+        hint="Connect again.",
+    )
+
+
 def build_unverified_login_error(hold_timeout_ms: int) -> m.ErrorReport:
     text = f"could not verify the session's login within {hold_timeout_ms} ms"
     return _build_retryable_error(CANNOT_CONNECT_NOW, text, "Check that the proxy can reach the primary's agent.")

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from holdfast.core.config.settings import DcsSettings, ListenerSettings, ProxySettings
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.fingerprint import fingerprint
@@ -139,7 +140,7 @@ class SessionHarness:
         self.client._transport = self.sink
         parameters = {"user": "app", "database": "app", "application_name": "test", "holdfast.survivable_errors": "on"}
         login = StartupMessage(0, parameters, ())
-        self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!")
+        self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!", UNKNOWN_ROLE_VERSION)
         self.session._state_check = SkippedStateCheck(self.session)
         self.session.may_use_fast_path = self._fast
         self.session.catalog.due_s = self.session.catalog.budget_available_s = math.inf

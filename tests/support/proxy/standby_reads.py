@@ -16,7 +16,6 @@ from holdfast.core.model.cluster_state import NodeState
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
-from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.reads.standby_selection import EpochLsn, StandbyEligibility
 from holdfast.proxy.reads.standbys import ReadReplica
@@ -138,8 +137,7 @@ class RoutedHarness(SessionHarness):
 
     @property
     def key(self) -> PoolKey:
-        login = self.session.login
-        return make_pool_key(login.user, login.database, login.parameters.items())
+        return self.session.pool_key
 
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:
         """Record the WAL positions of both servers. By default, the standby has replayed everything."""

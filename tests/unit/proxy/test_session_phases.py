@@ -34,7 +34,9 @@ def find_paths(start: Phase) -> dict[Phase, list[Phase]]:
 async def test_move_succeeds_only_if_the_table_lists_it(source: Phase) -> None:
     async with open_harness("session") as harness:
         for target in Phase:
-            session = SessionBase(harness.client, harness.endpoint, harness.session.login)
+            session = SessionBase(
+                harness.client, harness.endpoint, harness.session.login, harness.session.pool_key.role
+            )
             for step in find_paths(session.phase)[source]:
                 session._move_to(step, "old")
             expected = source, session._phase_data

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey, PoolLimits
-from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.reads.standby_pool import INITIAL_BACKOFF_S, MAX_BACKOFF_S, RECLAIM_IDLE_S, StandbyPools
 from holdfast.proxy.routing.router import ServerTarget
@@ -81,7 +81,7 @@ async def standby() -> AsyncIterator[Standby]:
 
 
 def key(options: str = "", database: str = "app") -> PoolKey:
-    return make_pool_key("app", database, (("options", options),))
+    return PoolKey("app", database, frozenset({("options", options)}), UNKNOWN_ROLE_VERSION)
 
 
 async def test_rejected_login_is_retried_with_backoff(standby: Standby) -> None:

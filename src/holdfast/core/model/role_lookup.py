@@ -11,6 +11,8 @@ from typing import Final
 
 from pydantic import BaseModel, Field, IPvAnyNetwork
 
+from holdfast.core.model.role_version import RoleVersion
+
 ROLE_PATH: Final = "/role"
 CHECK_PATH: Final = "/role/check"
 TRUST_PATH: Final = "/role/trust"
@@ -57,6 +59,15 @@ class RoleAccess(BaseModel, frozen=True):
     """The databases with ``ALLOW_CONNECTIONS false``."""
     can_log_in: bool = False
     has_md5_secret: bool = False
+    role_id: int = 0
+    role_state: str = ""
+    database_states: dict[str, str] = {}
+    """With the two fields above, the parts of a `RoleVersion`, by database."""
+
+    def find_version(self, database: str) -> RoleVersion | None:
+        """Return None if the database does not exist, or the agent does not report versions."""
+        state = self.database_states.get(truncate_name(database))
+        return None if state is None else RoleVersion.from_parts(self.role_id, self.role_state, state)
 
 
 class RoleLookup(BaseModel, frozen=True):

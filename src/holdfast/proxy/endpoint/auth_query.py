@@ -22,6 +22,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.role_lookup import RoleLookup
+from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION, RoleVersion
 from holdfast.core.model.session_options import build_parameters
 from holdfast.core.pgwire.messages import ErrorReport
 from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
@@ -105,7 +106,10 @@ class _AuthRequester:
             # The operator's query may use both. The database's owner must not be able to choose the path.
             self.server_parameters |= {"search_path": "pg_catalog,public,pg_temp", "row_security": "on"}
         # Pool keys of client sessions never include application_name, so no client shares these connections.
-        self.pool: Pool = endpoint.pools.get(PoolKey(user, database, frozenset(name_parameter.items())))
+        key = PoolKey(user, database, frozenset(name_parameter.items()), UNKNOWN_ROLE_VERSION)
+        self.pool: Pool = endpoint.pools.get(key)
+
+    def accept_role(self, version: RoleVersion) -> None: ...
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         return []

@@ -37,6 +37,7 @@ from holdfast.proxy.endpoint.login_verifier import LoginVerifier
 from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
 from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
 from holdfast.proxy.endpoint.replay_tracker import ReplayTracker
+from holdfast.proxy.endpoint.role_versions import RoleVersions
 from holdfast.proxy.errors import (
     build_connection_limit_error,
     build_credentials_refused_error,
@@ -59,9 +60,9 @@ from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.orphans import OrphanedStatements
-from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
+from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolWaiter
 from holdfast.proxy.pool.reclaim import ConnectionReclaimer
-from holdfast.proxy.pool.registry import PoolManager, make_pool_key
+from holdfast.proxy.pool.registry import PoolManager
 from holdfast.proxy.pool.requeue import cancel_excess
 from holdfast.proxy.pool.server_connection import (
     CredentialsRefusedError,
@@ -73,6 +74,7 @@ from holdfast.proxy.pool.server_connection import (
     check_not_paused,
     log_in,
     record_role_defaults,
+    record_role_version,
     refuse_reserved_slot,
     send_cancel,
 )
@@ -141,6 +143,7 @@ class Endpoint:
     pools: PoolManager = field(init=False)
     auth_query: AuthQueryRunner = field(init=False)
     login_verifier: LoginVerifier = field(init=False)
+    role_versions: RoleVersions = field(init=False)
     held_count: int = 0
     server_version: str = ""
     """The version that the most recently opened connection has reported."""
@@ -191,6 +194,7 @@ class Endpoint:
         self.reclaimer.register_reuse(self.pools.reuse)
         self.auth_query = AuthQueryRunner(self)
         self.login_verifier = LoginVerifier(self, self.auth_query.agents)
+        self.role_versions = RoleVersions(self)
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
 
     @property
@@ -210,11 +214,10 @@ class Endpoint:
         limit = self.settings.proxy.max_held_clients
         return self.admission.group.try_increment(self.held_gauge, self.held_count, limit)
 
-    def create_pool_handle(self, login: StartupMessage, traffic_class: str) -> PoolHandle | None:
+    def create_pool_handle(self, login: StartupMessage, key: PoolKey, traffic_class: str) -> PoolHandle | None:
         """Return a pool handle for a session, or None if the session does not use transaction pooling."""
         if self.settings.proxy.get_pool_mode(login.user, login.database) != "transaction":
             return None
-        key = make_pool_key(login.user, login.database, login.parameters.items())
         return PoolHandle(self.pools.get(key, traffic_class), login.parameters.get("application_name", ""))
 
     def get_drop_reason(self, server: ServerConnection, *, is_read_only: bool = False) -> str | None:
@@ -377,17 +380,19 @@ class Endpoint:
 
     async def try_login(
         self, target: ServerTarget, parameters: dict[str, str], users: UserRegistry, timeout_ms: int
-    ) -> bool:
-        """Log in and out, and return whether the server has demanded a password. Raises as `log_in` does."""
+    ) -> ServerConnection:
+        """Log in and out, and return the closed connection with its `role_version`. Raises as `log_in` does."""
         async with self._get_connect_slots(parameters):
             server = await log_in(self.reactor, target, parameters, users, timeout_ms)
             try:
+                if not server.is_walsender:
+                    await record_role_version(server, timeout_ms)
                 with suppress(TimeoutError):  # the session may need this backend's place under a connection limit
                     async with asyncio.timeout(timeout_ms / 1000):
                         await server.log_out()
             finally:
                 server.close()
-        return server.has_sent_proof
+        return server
 
     async def resume(self, server: ServerConnection, requester: ServerRequester) -> ServerConnection | None:
         """Update a parked connection with the session's state, or close it. Raises `ServerRefusedError`."""
@@ -507,6 +512,10 @@ class Endpoint:
         while True:
             server = await pool.reserve(waiter)
             waiter = None
+            if server is None and (own_pool := self._follow_role(requester, pool)) is not pool:
+                pool.release_slot()
+                pool = own_pool
+                continue
             if server is None and self.reclaimer.is_yielding(pool):
                 waiter = pool.requeue_on_server_full()
                 continue
@@ -526,8 +535,11 @@ class Endpoint:
                 except BaseException:
                     pool.release_slot()
                     raise
-                pool.add_connection(server)
-                self.reclaimer.register(pool, server)
+                own_pool = requester.pool or pool  # another one if the role has changed
+                own_pool.add_connection(server, replaces_existing=own_pool is not pool)
+                self.reclaimer.register(own_pool, server)
+                if own_pool is not pool:
+                    pool.release_slot()
                 return server
             try:
                 await self._replay_session_state(server, requester)
@@ -537,6 +549,13 @@ class Endpoint:
                 self.route_cache.is_failing = False
                 return server
             server.close()
+
+    def _follow_role(self, requester: ServerRequester, pool: Pool) -> Pool:
+        """Return the pool for the latest version of the requester's role, so that an earlier one does not grow."""
+        latest = self.role_versions.get_latest(pool.key.user, pool.key.database)
+        if not latest.is_other_role(pool.key.role):
+            requester.accept_role(latest)
+        return requester.pool or pool
 
     def _request_release(self, error: ServerFullError, pool: Pool | None) -> asyncio.Task[bool]:
         return self.reclaimer.request(error, None if pool is None else self.reclaimer.count_connections(pool))
@@ -693,6 +712,7 @@ class Endpoint:
                         self.databases.connections.add(server)
                         server.catalog = self.databases.get_catalog(server.database, self.kind)
                     await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)
+                    await self._bind_role(server, requester, timeout_ms)
                     if requester.routes_reads and requester.pool is None:
                         await record_role_defaults(server, timeout_ms)
                     if requester.pool is not None and requester.pool.open_count > 1:  # the first may be an operator's
@@ -717,6 +737,18 @@ class Endpoint:
             raise
         limit_errors.pop(parameters["user"], None)
         return server
+
+    async def _bind_role(self, server: ServerConnection, requester: ServerRequester, timeout_ms: int) -> None:
+        """Check that the name has led to the requester's role. Its state matters only for what sessions share."""
+        if server.is_walsender:
+            return
+        if requester.pool is not None or requester.routes_reads or self.stale_cache.is_enabled:
+            await record_role_version(server, timeout_ms)
+        try:
+            requester.accept_role(server.role_version)
+        except ServerRefusedError:
+            server.close()
+            raise
 
     async def _log_in(self, target: ServerTarget, parameters: dict[str, str], timeout_ms: int) -> ServerConnection:
         if get_replication_mode(parameters) is None:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final, Protocol
 
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.errors import build_hold_limit_error
 from holdfast.proxy.pool.pool import Pool, PoolWaiter, QueuedSession
@@ -51,6 +52,9 @@ class ServerRequester(Protocol):
 
     @property
     def routes_reads(self) -> bool: ...
+
+    def accept_role(self, version: RoleVersion) -> None:
+        """Follow a version of the role, which may change `pool`. Raises `ServerRefusedError` for another role."""
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """Return the steps that restore the session's state on ``server``."""

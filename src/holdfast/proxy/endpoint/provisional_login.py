@@ -15,6 +15,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.role_lookup import HbaRule, LoginAttempt, select_hba_rule, truncate_name
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.scram import ScramKeys
 from holdfast.core.pgwire.startup import StartupMessage
@@ -36,6 +37,8 @@ class ProvisionalLogin:
     steps: LoginSteps
     is_cached: bool
     """False if a standby's agent has answered, which suffices for reads on standbys."""
+    role: RoleVersion
+    """The version of the role that was authenticated, as last seen."""
     keys: ScramKeys | None = None
     credentials: ServerCredentials = field(default_factory=ServerCredentials)
     match: tuple[LoginAttempt, HbaRule] | None = None
@@ -101,7 +104,7 @@ class ProvisionalLogin:
         log_in = partial(endpoint.try_login, target, self._build_parameters(), self._build_users(), timeout_ms)
         is_pooled = endpoint.settings.proxy.get_pool_mode(user, self.login.database) == "transaction"
         try:
-            has_sent_proof = await endpoint.reclaimer.retry_login(log_in, 0 if is_pooled else None)
+            server = await endpoint.reclaimer.retry_login(log_in, 0 if is_pooled else None)
         except (ServerRefusedError, CredentialsRefusedError) as error:
             is_authentication = error.report.sqlstate.startswith("28")
             raise ServerRefusedError(self._build_refusal() if is_authentication else error.report) from None
@@ -109,7 +112,10 @@ class ProvisionalLogin:
             if isinstance(error.__cause__, TimeoutError):
                 timeout.record_timeout(allowed_s)
             return False
-        if has_sent_proof or (self.keys is None and self.credentials.md5_secret is None):
+        if server.role_version.is_other_role(self.role):
+            raise ServerRefusedError(self._build_refusal())
+        self.role = server.role_version
+        if server.has_sent_proof or (self.keys is None and self.credentials.md5_secret is None):
             return True
         return is_refreshed and await endpoint.login_verifier.has_md5_secret(target, user, self.credentials, timeout_ms)
 
@@ -136,6 +142,9 @@ class ProvisionalLogin:
             attempt, rule = self.match
             found = select_hba_rule(users.hba_rules, replace(attempt, member_of=access.member_of))
             is_valid &= isinstance(found, HbaRule) and _describe(found) == _describe(rule)
+            role = access.find_version(attempt.database) or self.role
+            is_valid &= not role.is_other_role(self.role)
+            self.role = role
             is_denied = truncate_name(attempt.database) in access.denied_databases | access.closed_databases
             is_valid &= attempt.is_physical_replication or not is_denied
         if not is_valid:

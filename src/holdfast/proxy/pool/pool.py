@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.proxy.admission.linked_list import LinkedList, ListNode
@@ -28,11 +29,13 @@ MIN_QUEUE_CHECK_INTERVAL_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class PoolKey:
-    """Startup parameters, other than ``application_name``, that sessions must have in common to share a pool."""
+    """What sessions must have in common to share connections or results. A name alone does not identify a role."""
 
     user: str
     database: str
     parameters: frozenset[tuple[str, str]]
+    """The startup parameters other than ``application_name``."""
+    role: RoleVersion
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from itertools import islice
@@ -15,6 +15,8 @@ from pydantic import JsonValue
 
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.proxy_status import PoolStatus
+from holdfast.core.model.role_version import RoleVersion
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admission.sustained_conditions import PoolUtilization
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
@@ -187,8 +189,9 @@ def _describe_pool(key: PoolKey, traffic_class: str) -> dict[str, JsonValue]:
     return {"user": key.user, "database": key.database, "class": traffic_class}
 
 
-def make_pool_key(user: str, database: str, parameters: Iterable[tuple[str, str]]) -> PoolKey:
-    return _intern_pool_key(user, database, frozenset((n, v) for n, v in parameters if n != "application_name"))
+def make_pool_key(login: StartupMessage, role: RoleVersion) -> PoolKey:
+    parameters = frozenset(item for item in login.parameters.items() if item[0] != "application_name")
+    return _intern_pool_key(login.user, login.database, parameters, role)
 
 
 _intern_pool_key = lru_cache(maxsize=1024)(PoolKey)

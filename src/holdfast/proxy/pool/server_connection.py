@@ -22,6 +22,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.proxy_peers import ConnectionShortage
 from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
+from holdfast.core.model.role_version import DATABASE_STATE_SQL, ROLE_STATE_SQL, UNKNOWN_ROLE_VERSION, RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.md5 import compute_md5_response
@@ -54,16 +55,25 @@ SERVER_KEEPALIVE_COUNT = 10
 _COMMIT_SETTINGS: Final = ("client_min_messages", "log_min_messages", "lc_messages", "synchronous_commit")
 _SHOWN_SETTINGS: Final = (*_COMMIT_SETTINGS, "default_transaction_isolation")
 _SHOW_SETTINGS_SQL: Final = "".join(f"show {name}; " for name in _SHOWN_SETTINGS)
+_ROLE_ID_SQL: Final = "pg_catalog.quote_ident(session_user::pg_catalog.text)::pg_catalog.regrole::pg_catalog.oid"
 _ROLE_CHECK_SQL: Final = (
     "begin isolation level read committed; set local statement_timeout = 0; set local jit = off; "
     f"{_SHOW_SETTINGS_SQL}show server_version_num; "
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
     "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, "
-    f"{TOKEN_SUPPORT_SQL}; commit"
+    f"{TOKEN_SUPPORT_SQL}, {_ROLE_ID_SQL}; commit"
 )
 ROLE_CHECK_SQL: Final = "; ".join(map(mark_own, _ROLE_CHECK_SQL.split("; ")))
-"""One row for each setting; then the role, WAL file name (beginning with the timeline), LSN and token support."""
+"""One row for each setting; then recovery, WAL file name (beginning with the timeline), LSN, token support and user."""
+_ROLE_VERSION_SQL: Final = (
+    "begin isolation level read committed; set local statement_timeout = 0; set local jit = off; "
+    "set local search_path = pg_catalog, pg_temp; "
+    f"select r.oid, {ROLE_STATE_SQL}, {DATABASE_STATE_SQL}, "
+    "r.rolsuper or current_user <> session_user or current_setting('is_superuser') = 'off' "
+    "from pg_roles r, pg_database d where r.rolname = session_user and d.datname = current_database(); commit"
+)
+"""The last column is false if the role has lost SUPERUSER since the backend's login."""
 _USES_RESERVE_SQL: Final = (
     "begin isolation level read committed; set local statement_timeout = 0; set local search_path = pg_catalog; "
     "select /* holdfast */ count(*) > current_setting('max_connections')::int "
@@ -180,6 +190,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """The backend's ``default_transaction_isolation`` at login."""
         self.role_defaults: frozenset[tuple[bytes | None, ...]] | None = None
         """The entries of ``ALTER ROLE`` and ``ALTER DATABASE … SET`` at login; read only for read routing."""
+        self.role_version = UNKNOWN_ROLE_VERSION
+        """The role at login. `check` identifies it, and `record_role_version` adds its state."""
         self.login_notices = b""
         """The NoticeResponse messages that the server sent during the login."""
         self.parked_statements: dict[bytes, bytes] | None = None
@@ -475,7 +487,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if report is not None or len(rows) != len(_SHOWN_SETTINGS) + 2:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
         *values, version = (row[0] or b"" for row in rows[:-1])
-        in_recovery, wal_file, position, token_support = rows[-1]
+        in_recovery, wal_file, position, token_support, role_id = rows[-1]
+        self._record_role_id(role_id)
         self._record_shown_settings(values)
         if in_recovery == b"t":
             if self.target.is_primary:
@@ -497,10 +510,23 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 f"and the agent of {self.target.node} did not confirm epoch {self.target.epoch}"
             )
         # A backend that answers afterwards belongs to the server that the agent has examined.
-        *rows, (is_standby,) = await self.query(f"rollback; {_SHOW_SETTINGS_SQL}show in_hot_standby")
+        sql = f"rollback; {_SHOW_SETTINGS_SQL}show in_hot_standby; select {_ROLE_ID_SQL}"
+        *rows, (is_standby,), (role_id,) = await self.query(sql)
+        self._record_role_id(role_id)
         if (is_standby == b"on") == self.target.is_primary:
             raise ServerNotReadyError(f"{self.target.node} does not have the role that the cluster state gives it")
         self._record_shown_settings([row[0] or b"" for row in rows])
+
+    async def identify_role(self) -> None:
+        """Set `role_version` without a role check. Raises `ServerUnavailableError`."""
+        if (version := await self.fetch_role_version()) is not None:
+            self.role_version = version
+        else:
+            self._record_role_id((await self.query(mark_own(f"select {_ROLE_ID_SQL}")))[0][0])
+
+    def _record_role_id(self, role_id: bytes | None) -> None:
+        is_superuser = self.parameters.get("is_superuser") == "on"
+        self.role_version = RoleVersion.without_catalog(int(role_id or 0), is_superuser=is_superuser)
 
     def _record_shown_settings(self, values: Sequence[bytes]) -> None:
         *commit_values, self.default_isolation = values
@@ -578,9 +604,22 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
 
     async def fetch_role_defaults(self) -> frozenset[tuple[bytes | None, ...]] | None:
         """Return the defaults that a login would get now, or None if the role may not read them."""
-        rows, report = await self._execute(m.query("; ".join(map(mark_own, _ROLE_DEFAULTS_SQL.split("; ")))))
+        rows = await self._read_catalog(_ROLE_DEFAULTS_SQL)
+        return None if rows is None else frozenset(map(tuple, rows))
+
+    async def fetch_role_version(self) -> RoleVersion | None:
+        """Return the present version of the backend's role, or None if the role may not read the catalogs."""
+        rows = await self._read_catalog(_ROLE_VERSION_SQL)
+        if not rows:
+            return None
+        role_id, role_state, database_state, is_consistent = ((value or b"").decode() for value in rows[0])
+        version = RoleVersion.from_parts(int(role_id), role_state, database_state)
+        return version if is_consistent == "t" else version._replace(state=f"{version.state} former superuser")
+
+    async def _read_catalog(self, script: str) -> list[list[bytes | None]] | None:
+        rows, report = await self._execute(m.query("; ".join(map(mark_own, script.split("; ")))))
         if report is None:
-            return frozenset(map(tuple, rows))
+            return rows
         await self.query(mark_own("rollback"))
         return None
 
@@ -709,6 +748,12 @@ async def record_role_defaults(connection: ServerConnection, timeout_ms: int) ->
     async with _drop_on_failure(connection, timeout_ms):
         connection.role_defaults = await connection.fetch_role_defaults()
     return connection
+
+
+async def record_role_version(connection: ServerConnection, timeout_ms: int) -> None:
+    """Complete `role_version` of a new connection. Drop it and raise `ServerUnavailableError` if it fails."""
+    async with _drop_on_failure(connection, timeout_ms):
+        await connection.identify_role()
 
 
 async def refuse_reserved_slot(connection: ServerConnection, timeout_ms: int) -> None:

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.proxy.errors import build_replaced_role_error
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 
@@ -23,6 +24,8 @@ INITIAL_BACKOFF_S: Final = 0.25
 MAX_BACKOFF_S: Final = 10.0
 RECLAIM_IDLE_S: Final = 1.0
 """Idle time after which a connection may be closed to free a slot for an empty pool."""
+OTHER_VERSION_LIFETIME_S: Final = 5.0
+"""Lifetime of a connection whose `RoleVersion` is not its pool's: the standby lags, or the sessions are older."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +145,9 @@ class StandbyPools:
         start_tick = next(self._ticks)
         try:
             server = await self._connect({**dict(pool.key.parameters), "application_name": application_name})
+            if server.role_version.is_other_role(pool.key.role):
+                server.close()
+                raise ServerRefusedError(build_replaced_role_error(pool.key.user))
         except (ServerUnavailableError, ServerRefusedError) as error:
             pool.release_slot()
             self._back_off(pool.key)
@@ -153,6 +159,8 @@ class StandbyPools:
         self._backoffs.pop(pool.key, None)
         self._open_ticks[server] = start_tick, next(self._ticks)
         pool.add_connection(server)
+        if server.role_version != pool.key.role and server.role_version.is_complete:
+            server.opened_s -= max(0.0, pool.limits.lifetime_s - OTHER_VERSION_LIFETIME_S)
         self._on_open(pool, server)
         pool.put(server)
         self._incarnation.request_sample()

@@ -42,6 +42,7 @@ from holdfast.proxy.pool.server_connection import (
     check_connection,
     log_in,
     record_role_defaults,
+    record_role_version,
 )
 from holdfast.proxy.pool.users import ServerCredentials, UserRegistry
 from holdfast.proxy.protocol.session_state import SessionState
@@ -424,7 +425,10 @@ class ReadReplicaSet:
                     self._is_login_refused = True
                 raise
             await check_connection(connection, timeout_ms)
-            return await record_role_defaults(connection, timeout_ms) if is_shared else connection
+            if is_shared:
+                await record_role_version(connection, timeout_ms)
+                await record_role_defaults(connection, timeout_ms)
+            return connection
 
     def reroute(self) -> None:
         """Update the samplers and members after a routing change."""

@@ -18,6 +18,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.proxy_status import ReplicationStatus
 from holdfast.core.model.region import REGION_APPLICATION_NAME
 from holdfast.core.model.replication_progress import QuorumProgress
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.core.pgwire.replication import (
@@ -69,6 +70,8 @@ class _WalsenderRequester:
 
     def __init__(self, login: StartupMessage) -> None:
         self.server_parameters = login.parameters
+
+    def accept_role(self, version: RoleVersion) -> None: ...
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         return []

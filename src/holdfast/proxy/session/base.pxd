@@ -21,6 +21,7 @@ cdef class SessionBase(QueuedSession):
     cdef public object endpoint
     cdef public object client
     cdef public object login
+    cdef public object pool_key
     cdef public PoolHandle pool_handle
     cdef public RequestTracker requests
     cdef public SessionStateBase state

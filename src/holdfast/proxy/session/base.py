@@ -9,16 +9,19 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.errors import build_replaced_role_error
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import QueuedSession
+from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.reuse import ReuseCandidate
 from holdfast.proxy.pool.rollback import roll_back_and_release
-from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.request import STREAMED_CLIENT_MESSAGES
@@ -63,10 +66,10 @@ class SessionBase(QueuedSession):
         *("_is_forwarding", "_parked", "_phase", "_phase_data", "_primary_trackers", "_standby_handle", "_stats"),
         *("activity", "attempt", "catalog", "client", "client_parser", "endpoint", "is_client_backlogged", "login"),
         *("permit", "permit_version", "pool_handle", "replies", "requests", "routed", "server", "state", "timer"),
-        "_reuse_candidate",
+        *("_reuse_candidate", "pool_key"),
     )
 
-    def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
+    def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage, role: RoleVersion) -> None:
         self.client = client
         self.endpoint = endpoint
         self.login = login
@@ -77,7 +80,11 @@ class SessionBase(QueuedSession):
         self.timer = RequestTimer(self, endpoint.observer)
         self.permit = self._create_permit()
         self.permit_version = endpoint.admission.version
-        self.pool_handle: PoolHandle | None = endpoint.create_pool_handle(login, self.permit.traffic_class)
+        self.pool_key = make_pool_key(login, role)
+        """The key of all connections and results that the session shares with others."""
+        self.pool_handle: PoolHandle | None = endpoint.create_pool_handle(
+            login, self.pool_key, self.permit.traffic_class
+        )
         """Set with transaction pooling, and on a standby's shared connection."""
         self.requests = RequestTracker()
         self.state = SessionState()
@@ -149,6 +156,18 @@ class SessionBase(QueuedSession):
         self.permit = self._create_permit(requested_class)
         self.permit_version = SINGLE_USE_VERSION if requested_class else self.endpoint.admission.version
         self._switch_to_class_pool()
+
+    def accept_role(self, version: RoleVersion) -> None:
+        """Share connections and results under ``version``. Raises `ServerRefusedError` if it is another role's."""
+        own = self.pool_key.role
+        if own.is_other_role(version):
+            raise ServerRefusedError(build_replaced_role_error(self.login.user))
+        if version == own or not version.role_id or (own.is_complete and not version.is_complete):
+            return
+        self.pool_key = make_pool_key(self.login, version)
+        self.endpoint.role_versions.record(self.login, version)
+        if (pool_handle := self._primary_trackers[0]) is not None:
+            pool_handle.pool = self.endpoint.pools.get(self.pool_key, pool_handle.pool.traffic_class)
 
     def _switch_to_class_pool(self) -> None:
         """Take the next pooled connection from the pool of the permit's traffic class."""

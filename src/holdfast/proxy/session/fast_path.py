@@ -13,6 +13,7 @@ from itertools import filterfalse
 from typing import Protocol
 
 from holdfast.core.model.commit_token import TokenMessage
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import headers
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
@@ -84,8 +85,8 @@ class FastPath(SessionBase):
         *("read_router", "record", "rejection", "sent_s", "socket", "statement_started_ms", "usage", "_statement_hash"),
     )
 
-    def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
-        super().__init__(client, endpoint, login)
+    def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage, role: RoleVersion) -> None:
+        super().__init__(client, endpoint, login, role)
         self.socket: Socket | None = None
         """The client's socket, if the proxy's reactor serves it."""
         self._route_cache = endpoint.route_cache

@@ -25,7 +25,6 @@ from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.read_only_transactions import rate_statements
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.catalog import CatalogCache
-from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
@@ -80,7 +79,6 @@ class ReadRouter:
         self._eligibility_cache = self._replicas.eligibility_cache
         login = session.login
         self._database = session.endpoint.databases.get(login.database)
-        self._key = make_pool_key(login.user, login.database, login.parameters.items())
         self._application_name = login.parameters.get("application_name", "")
         self._batch = FastBatch()
         self._may_write = True
@@ -136,7 +134,7 @@ class ReadRouter:
     def on_read_answered(self, read: RoutedWork) -> None:
         """Count a single read whose response the client has received."""
         if not read.sqlstate:
-            self._eligibility_cache.record_success(self._key, self._session.state.settings_key, read.text)
+            self._eligibility_cache.record_success(self._session.pool_key, self._session.state.settings_key, read.text)
         self._count_on_standby(read)
 
     def on_read_failed(self, read: RoutedWork) -> None:
@@ -162,7 +160,7 @@ class ReadRouter:
 
     def _record_primary_read(self, text: bytes) -> None:
         """Treat a read on the primary as a possible write, unless a standby has executed the same statement."""
-        if not self._eligibility_cache.has_succeeded(self._key, self._session.state.settings_key, text):
+        if not self._eligibility_cache.has_succeeded(self._session.pool_key, self._session.state.settings_key, text):
             self._may_write = True
 
     def _is_read_only(self, batch: FastBatch) -> bool:
@@ -229,7 +227,7 @@ class ReadRouter:
             and not session.endpoint.databases.is_database_paused(session.login.database)
             and not session.endpoint.databases.holds.is_draining
             and not self._eligibility_cache.has_failed(text)
-            and not self._eligibility_cache.have_settings_failed(self._key, session.state.settings_key)
+            and not self._eligibility_cache.have_settings_failed(self._session.pool_key, session.state.settings_key)
             and not (quarantine.is_enabled and quarantine.is_quarantined(text))
         )
 
@@ -284,11 +282,11 @@ class ReadRouter:
     def _try_acquire(self, standbys: list[ReadReplica], text: bytes) -> RoutedWork | None:
         databases = self._session.endpoint.databases
         for replica in standbys:
-            if (server := replica.pools.acquire(self._key, self._application_name)) is not None:
+            if (server := replica.pools.acquire(self._session.pool_key, self._application_name)) is not None:
                 catalog = databases.get_catalog(
-                    self._key.database, f"standby {replica.target.node}", is_for_routing=True
+                    self._session.pool_key.database, f"standby {replica.target.node}", is_for_routing=True
                 )
-                return RoutedWork(replica, replica.pools.get_pool(self._key), server, catalog, text)
+                return RoutedWork(replica, replica.pools.get_pool(self._session.pool_key), server, catalog, text)
         return None
 
     def _route_read(self, text: bytes) -> RoutedWork | Wait | None:
@@ -447,7 +445,9 @@ class ReadRouter:
                 while replicas.may_serve_reads:
                     if (work := self._try_acquire(caught_up, b"")) is not None:
                         return work
-                    if caught_up and not any(replica.pools.expects_connection(self._key) for replica in caught_up):
+                    if caught_up and not any(
+                        replica.pools.expects_connection(self._session.pool_key) for replica in caught_up
+                    ):
                         break
                     await replicas.wait_for_sample()
                     readable, caught_up = self._list_standbys()
@@ -516,7 +516,7 @@ class ReadRouter:
             await work.server.replay(state.build_settings_diff(backend_state, self._application_name))
         except ServerRefusedError:
             self._record_hidden_error(work)
-            self._eligibility_cache.record_settings_failure(self._key, state.settings_key, _NOT_SUPPORTED)
+            self._eligibility_cache.record_settings_failure(self._session.pool_key, state.settings_key, _NOT_SUPPORTED)
             raise
         backend_state.record_settings(state.settings, self._application_name)
 

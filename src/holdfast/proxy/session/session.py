@@ -24,6 +24,7 @@ import structlog
 from holdfast.core.config.policy import ReadRoute
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_type
 from holdfast.core.pgwire.startup import StartupMessage
@@ -132,9 +133,15 @@ class Session(FastPath):
     read_router: ReadRouter | None
 
     def __init__(
-        self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes
+        self,
+        client: ClientConnection,
+        endpoint: Endpoint,
+        login: StartupMessage,
+        process_id: int,
+        secret: bytes,
+        role: RoleVersion,
     ) -> None:
-        super().__init__(client, endpoint, login)
+        super().__init__(client, endpoint, login, role)
         self.process_id = self.replies.process_id = process_id
         self.cancel_key = secret
         self._admission_control = SessionAdmission(self)
@@ -765,6 +772,7 @@ class Session(FastPath):
             await login.verify(self.endpoint, self)
         except HoldFailedError as error:
             return Reject(error.report)
+        self.accept_role(login.role)
         self.provisional_login = None
         return None
 

@@ -10,8 +10,6 @@ from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.pool.pool import PoolKey
-from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
 from holdfast.proxy.protocol.stale_result_options import build_cache_key
@@ -32,12 +30,10 @@ class StaleResult(NamedTuple):
 class StaleResults:
     """A session's access to the stale result cache. It is created on first use."""
 
-    __slots__ = ("_pool_key", "_session")
+    __slots__ = ("_session",)
 
     def __init__(self, session: SessionView) -> None:
         self._session = session
-        login = session.login
-        self._pool_key: PoolKey = make_pool_key(login.user, login.database, login.parameters.items())
 
     def start_recording(self, batch: FastBatch) -> ResultRecorder | None:
         """Return a recorder for the response to ``batch``, if that may be cached."""
@@ -59,7 +55,7 @@ class StaleResults:
         session = self._session
         query_key = build_cache_key(batch, session.state.prepared)
         shape = session.state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
-        return None if query_key is None else (self._pool_key, session.state.settings_key, query_key, shape)
+        return None if query_key is None else (session.pool_key, session.state.settings_key, query_key, shape)
 
     def is_needed(self) -> bool:
         """Return whether the session is idle and no server is reachable."""

@@ -12,6 +12,7 @@ from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import ServerRequester
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.handle import PoolHandle
+from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.inspection import Inspection
@@ -49,6 +50,9 @@ class SessionView(ServerRequester, Protocol):
 
     @property
     def is_client_backlogged(self) -> bool: ...
+
+    @property
+    def pool_key(self) -> PoolKey: ...
 
     @property
     def pool_handle(self) -> PoolHandle | None: ...

@@ -256,6 +256,8 @@ class Process(Backend):
     def answer(self, text: bytes, values: Row) -> list[Row]:
         if b"_lsn()" in text:
             return [self._report_position(text)]
+        if b"from pg_roles r, pg_database d" in text:
+            return [[b"10", b"role", b"database", b"t"]]
         if b"FROM pg_sequence JOIN" in text:
             return []
         if b"routines AS (" in text:
@@ -283,8 +285,8 @@ class Process(Backend):
         lsn = str(to_lsn(len(self.ledger.commits) if replayed is None else replayed)).encode()
         if b"pg_is_in_recovery" in text:
             if replayed is None:
-                return [b"f", b"%08X" % self._servers.epoch, lsn, b"t"]
-            return [b"t", None, None, b"t"]
+                return [b"f", b"%08X" % self._servers.epoch, lsn, b"t", b"10"]
+            return [b"t", None, None, b"t", b"10"]
         if b"pg_last_wal_replay_lsn" in text:
             return [str(to_lsn(self.node.replayed)).encode()]
         if replayed is not None:

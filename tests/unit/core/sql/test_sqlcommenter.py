@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.core.sql.script import split_statements
 from holdfast.core.sql.sqlcommenter import TraceParent, parse_traceparent, strip_tags
 from holdfast.core.sql.traffic_class_hint import parse_traffic_class
-from holdfast.proxy.pool.registry import make_pool_key
+from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.protocol.activity import CatalogCheckSchedule, UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.stale_result_options import build_cache_key
@@ -46,7 +47,7 @@ def test_statements_with_different_tags_share_cache_entries() -> None:
     first, second = (b"select a from t /* holdfast: stale=5 */ " + tags(trace) for trace in (0xABC, 0xFED))
     assert fingerprint(first) is fingerprint(second)
     assert split_statements(first) is split_statements(second)
-    eligibility, key = EligibilityCache(), make_pool_key("app", "app", ())
+    eligibility, key = EligibilityCache(), PoolKey("app", "app", frozenset(), UNKNOWN_ROLE_VERSION)
     eligibility.record_success(key, b"", first)
     eligibility.record_failure(first, "25006")
     assert eligibility.has_succeeded(key, b"", second)

@@ -1,0 +1,59 @@
+"""The identity of a role, and the state of it that a backend keeps from its login.
+
+Agents and proxies compute the state with the same expressions, from catalogs that every role can read. A role's state
+does not depend on the objects or the settings of another role.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+ROLE_STATE_SQL: Final = """concat_ws(':',
+  CASE WHEN NOT r.rolcanlogin OR r.rolvaliduntil < now() OR (r.rolconnlimit = 0 AND NOT r.rolsuper) THEN '!' END,
+  hashname(r.rolname), r.rolsuper, r.rolreplication, r.rolconnlimit,
+  (WITH RECURSIVE grants (id, version) AS (SELECT r.oid, 0
+    UNION SELECT m.roleid, hashtext(m.xmin::text) FROM pg_auth_members m JOIN grants ON m.member = id)
+   SELECT sum(hashoid(id)::bigint + version) FROM grants),
+  (SELECT sum(hashtext(s.xmin::text)) FROM pg_db_role_setting s WHERE s.setdatabase = 0 AND s.setrole IN (0, r.oid)))"""
+"""The part for the row ``r`` of pg_roles or pg_authid. A backend notices a change of the other attributes itself."""
+DATABASE_STATE_SQL: Final = """concat_ws(':',
+  CASE WHEN NOT d.datallowconn OR NOT has_database_privilege(r.oid, d.oid, 'CONNECT')
+    OR (d.datconnlimit = 0 AND NOT r.rolsuper) THEN '!' END,
+  d.oid, d.datconnlimit,
+  (SELECT sum(hashtext(s.xmin::text)) FROM pg_db_role_setting s
+    WHERE s.setdatabase = d.oid AND s.setrole IN (0, r.oid)))"""
+"""The part for that role in the row ``d`` of pg_database."""
+
+_UNREAD: Final = "?"
+
+
+class RoleVersion(NamedTuple):
+    """A role in one database. Backends with equal versions and startup parameters are interchangeable."""
+
+    role_id: int
+    """The role's OID, or 0 if it is not known."""
+    state: str
+
+    @classmethod
+    def from_parts(cls, role_id: int, role_state: str, database_state: str) -> RoleVersion:
+        return cls(role_id, f"{role_state}/{database_state}")
+
+    @classmethod
+    def without_catalog(cls, role_id: int, *, is_superuser: bool) -> RoleVersion:
+        return cls(role_id, f"{_UNREAD}{is_superuser}")
+
+    @property
+    def is_complete(self) -> bool:
+        """True if the state was read from the catalogs."""
+        return not self.state.startswith(_UNREAD)
+
+    @property
+    def may_be_refused(self) -> bool:
+        """True if only a login can tell whether the server still admits the role."""
+        return "!" in self.state
+
+    def is_other_role(self, other: RoleVersion) -> bool:
+        return self.role_id != other.role_id and 0 not in (self.role_id, other.role_id)
+
+
+UNKNOWN_ROLE_VERSION: Final = RoleVersion(0, _UNREAD)
