@@ -135,7 +135,7 @@ def _is_rebuild(event: Event) -> bool:
 
 
 def _get_backend(token: str) -> tuple[str, str]:
-    """Return the parts of a token that identify the proxy's process and the backend."""
+    """Return the parts of a token that identify the backend."""
     return token.partition("-")[0], token.rpartition("-")[2]
 
 

@@ -23,7 +23,8 @@ log = structlog.get_logger(__name__)
 _SESSION = "load"
 """The backend may be less than a second from a crash. This session is open, and runs no slow statements."""
 _STATEMENTS_QUERY = """
-SELECT pid, backend_start::text, query_start::text, query, pg_size_bytes(current_setting('track_activity_query_size'))
+SELECT pid, backend_start::text, query_start::text, query, pg_size_bytes(current_setting('track_activity_query_size')),
+       pg_get_userbyid(usesysid)::text, (SELECT datname::text FROM pg_database WHERE oid = datid)
   FROM pg_stat_get_activity(NULL)
  WHERE pid = ANY (%s) AND backend_type = 'client backend' AND state = 'active'
 """
@@ -61,12 +62,13 @@ class ProbationMemoryLimiter:
         if not limited or not agent.policy.quarantines_queries:
             return
         rows = await self.instance.get_session(_SESSION).fetch(_STATEMENTS_QUERY, (list(sizes_bytes),))
-        for pid, backend_start, query_start, text, max_text_bytes in rows:
+        for pid, backend_start, query_start, text, max_text_bytes, user, database in rows:
             statement = (pid, backend_start, query_start)
             size_bytes = sizes_bytes[pid]
             for key, query in limited.items():
                 if (
                     exceeds_memory_limit(query, size_bytes)
+                    and query.applies_to(user, database)
                     and is_execution_of(query, text.encode(), max_text_bytes)
                     and await stop_statement(self.instance, statement, terminate=True, purpose=_SESSION)
                 ):

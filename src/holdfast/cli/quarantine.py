@@ -88,5 +88,7 @@ def _format_query(query: QuarantinedQuery) -> Iterator[str]:
     yield f"{query.id}  {query.state.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {query.text}"
     yield f"              {query.rule}: {RULES.get(query.rule, 'recorded by another version')}"
     yield f"              epoch {epochs}; running in {query.sessions} sessions, for {query.runtime_ms} ms"
+    for user, database in query.logins:
+        yield f"              applies to user {user!r} in database {database!r}"
     if query.evidence:
         yield f"              evidence: {query.evidence}"

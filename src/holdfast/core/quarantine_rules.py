@@ -38,7 +38,10 @@ def add_crash(stored: QuarantinedQuery | None, new: QuarantinedQuery) -> Quarant
     merged = replace(new, epochs=tuple(sorted({*stored.epochs, *new.epochs})), crashes=stored.crashes + new.crashes)
     if stored.is_restricted:
         rule = stored.rule if stored.is_permanent else "quarantine.repeat-crash"
-        return replace(merged, state=QuarantineState.REFUSED, rule=rule)
+        logins = tuple(sorted({*stored.logins, *new.logins})) if stored.logins else ()
+        if stored.logins and not set(stored.logins) & set(new.logins):  # its first crash
+            return replace(merged, state=stored.state, rule=stored.rule, logins=logins)
+        return replace(merged, state=QuarantineState.REFUSED, rule=rule, logins=logins)
     return merged
 
 

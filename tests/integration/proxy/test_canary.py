@@ -12,6 +12,7 @@ from holdfast.core.model.canary import FAILED_BUCKET, CanaryRoute
 from holdfast.core.sql.fingerprint import fingerprint
 from tests.support.proxy.cluster import KEYS, until
 from tests.support.proxy.differential import RawClient, ThreeNodeCluster, servers, sqlstates, trio, values
+from tests.support.proxy.standby_reads import APP_KEY
 
 __all__ = ["servers", "trio"]
 pytestmark = pytest.mark.live
@@ -70,7 +71,7 @@ async def test_routed_reads_follow_share_and_hidden_errors_count(trio: ThreeNode
         return count(trio, failing)[True, True] >= 2
 
     await until(has_failed_twice)
-    assert not trio.proxy.replicas.eligibility_cache.has_failed(failing.encode())
+    assert not trio.proxy.replicas.eligibility_cache.has_failed(APP_KEY, failing.encode())
 
     slow_s = trio.proxy.settings.proxy.slow_query_ms / 1000 or math.inf
     await trio.cluster.dcs.delete(KEYS.canary_route)

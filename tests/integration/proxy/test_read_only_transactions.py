@@ -15,7 +15,7 @@ from holdfast.core.config.policy import Policy
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import PASSWORD, USER
-from tests.support.proxy.standby_reads import AUTO, Connection, both_pool_modes, get_replica, pair
+from tests.support.proxy.standby_reads import APP_KEY, AUTO, Connection, both_pool_modes, get_replica, pair
 
 __all__ = ["pair"]
 pytestmark = pytest.mark.live
@@ -291,7 +291,7 @@ async def test_routed_reads_keep_the_default_isolation_level_of_the_login(pair: 
                 assert await fetch(connection, query) == level
                 await connection.execute("commit")
                 assert await fetch(connection, query) == level
-        assert not pair.proxy.replicas.eligibility_cache.has_failed(query.encode())
+        assert not pair.proxy.replicas.eligibility_cache.has_failed(APP_KEY, query.encode())
 
     async def replicate(sql: str) -> None:
         async with await pair.cluster.connect() as connection:

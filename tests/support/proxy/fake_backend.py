@@ -68,6 +68,7 @@ class Backend:
     def __init__(self, target: ServerTarget, sink: Sink, parameters: dict[str, str]) -> None:
         self.sink = sink
         self.connection = ServerConnection(target)
+        self.connection.token_prefix = "token"
         self.connection.connection_made(sink)
         self.connection.parameters = ServerParameters(parameters)
         self.pending = bytearray()

@@ -169,7 +169,7 @@ class _Session:
         is_block = len(statements) > 1
         self.may_block_others = False
         if is_block:
-            counter.begin(self.usage, counter.hash_statement(_BEGIN, 0), True, 1000 * time.monotonic())
+            counter.begin(self.usage, counter.hash_statement(_BEGIN, 0, self.usage), True, 1000 * time.monotonic())
             counter.end(self.usage, 1000 * time.monotonic())
         for number, statement in enumerate(statements, 1):
             self.is_interruptible = number == 1 and not statement.is_write and statement.lock is None
@@ -195,7 +195,7 @@ class _Session:
         model = self.endpoint
         counter = model.throttle.counter
         self._sql = f"select from {statement.query}".encode()
-        statement_hash = counter.hash_statement(self._sql, 0)
+        statement_hash = counter.hash_statement(self._sql, 0, self.usage)
         may_wait = self.permit.is_throttled or counter.may_delay(self.usage, statement_hash)
         if may_wait and self._throttling.must_wait_to_route(self._sql):
             assert await self._throttling.wait_to_route(self._sql) is None

@@ -125,7 +125,7 @@ class SessionHarness:
             lease_deadline=self.lease,
         )
         self.endpoint.routing.get_primary = lambda: self._target  # type: ignore[method-assign]
-        self.endpoint.commit_tracker.is_enabled, self.endpoint.commit_tracker._token_prefix = tracking, "token"
+        self.endpoint.commit_tracker.is_enabled = tracking
         self._fast = fast
         self.begin()
 

@@ -14,6 +14,7 @@ import pytest
 from holdfast.core.config.policy import ReadRoute
 from holdfast.core.model.cluster_state import NodeState
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.protocol.effects import Effect
@@ -21,9 +22,11 @@ from holdfast.proxy.reads.standby_selection import EpochLsn, StandbyEligibility
 from holdfast.proxy.reads.standbys import ReadReplica
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.fake_backend import Backend, Sink
+from tests.support.proxy.servers import USER
 from tests.support.proxy.session_harness import SessionHarness
 
 AUTO = "-c holdfast.route=auto"
+APP_KEY = PoolKey(USER, "app", frozenset(), UNKNOWN_ROLE_VERSION)
 CREATE_IS_STANDBY = "create function is_standby() returns bool immutable return pg_is_in_recovery()"
 """Because of the false declaration, a view that calls this function is routed although it depends on its server."""
 _SETTLE_ITERATIONS = 12

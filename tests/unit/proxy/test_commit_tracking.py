@@ -234,11 +234,11 @@ async def test_resolved_commit_that_pins_the_session_ends_it() -> None:
 def test_token_from_before_a_crash_is_no_lower_bound_for_new_connections() -> None:
     source = TokenSource()
     source.record_token_row(1, b"\0\0\0\x08" + (900).to_bytes(8, "big"), 10.0)
-    assert source.issue_token(1, 7, 5.0)[2] == 900
-    assert source.issue_token(1, 8, 20.0)[2] == 0  # opened after the crash
+    assert source.issue_token("token", 1, 7, 5.0)[2] == 900
+    assert source.issue_token("token", 1, 8, 20.0)[2] == 0  # opened after the crash
     source.record_token_row(1, b"\0\0\0\x08" + (200).to_bytes(8, "big"), 30.0)
     source.record_token_row(1, b"\0\0\0\x08" + (950).to_bytes(8, "big"), 11.0)  # read late from an old connection
-    assert source.issue_token(1, 8, 20.0)[2] == 200
+    assert source.issue_token("token", 1, 8, 20.0)[2] == 200
 
 
 async def test_commit_with_a_named_parse_can_leave_the_fast_path() -> None:

@@ -32,7 +32,7 @@ class ContendedHarness(SessionHarness):
         quarantine.release(self._quarantine_permit)
         if comes and self._quarantine_permit.entry is None:
             quarantine.request_admission(
-                self._quarantine_permit, b"select 1", self._permit, may_wait=False, is_executed=True
+                self._quarantine_permit, b"select 1", self.session.login, self._permit, may_wait=False, is_executed=True
             )
 
     def occupy_admission(self, closes: bool) -> None:

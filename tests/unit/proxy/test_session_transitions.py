@@ -42,7 +42,10 @@ def start_probation(harness: SessionHarness) -> QuarantinePermit:
     other = QuarantinePermit()
     permit = harness.endpoint.admission.create_permit(StartupMessage(0, {"user": "app"}, ()))
     assert (
-        harness.endpoint.quarantine.request_admission(other, SUSPECT, permit, may_wait=True, is_executed=True) is None
+        harness.endpoint.quarantine.request_admission(
+            other, SUSPECT, harness.session.login, permit, may_wait=True, is_executed=True
+        )
+        is None
     )
     return other
 

@@ -20,6 +20,8 @@ MAX_TOKEN_QUERIES: Final = 1000
 MAX_APP_TOKEN_LENGTH: Final = 200
 _MAX_NAME_LENGTH: Final = 200
 """Limit for each client-supplied name in a message."""
+_MAX_MESSAGE_LENGTH: Final = 5 * 12 * _MAX_NAME_LENGTH
+"""A character takes up to 12 in JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +39,17 @@ class TokenMessage:
 
     @classmethod
     def from_text(cls, text: str) -> TokenMessage | None:
-        """Parse a message; return None for other content with the same prefix."""
+        """Parse a message; return None for other content with the same prefix, which every role can write."""
+        if len(text) > _MAX_MESSAGE_LENGTH:
+            return None
         try:
             parsed = json.loads(text)
-        except ValueError:
+        except (ValueError, RecursionError):
             return None
         if not isinstance(parsed, list) or len(parsed) != 5 or not all(isinstance(part, str) for part in parsed):
             return None
-        token, user, database, application, address = parsed
+        names = (part[:_MAX_NAME_LENGTH].encode(errors="replace").decode() for part in parsed)  # no lone surrogates
+        token, user, database, application, address = names
         return cls(token, ClientIdentity(user, database, application, address))
 
 

@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import Final
 
 from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.role_lookup import truncate_name
 
 FINGERPRINT_DIGITS: Final = 12
 """Length of a query fingerprint in hexadecimal digits."""
@@ -54,6 +55,12 @@ class QuarantinedQuery(JsonRecord):
     """The agent's observation of the last crash."""
     memory_bytes: int | None = None
     """The memory use that caused the last crash; None if the cause was another."""
+    logins: tuple[tuple[str, str], ...] = ()
+    """The user and database of each crashed backend. Only they are restricted; all are if this is empty."""
+
+    def applies_to(self, user: str, database: str) -> bool:
+        """Return whether a login is restricted. Any role can crash a backend with a text like that of another."""
+        return not self.logins or (truncate_name(user), truncate_name(database)) in self.logins
 
     @property
     def is_permanent(self) -> bool:

@@ -24,6 +24,7 @@ cdef double _QUICK_MS
 
 @cython.final
 cdef class SessionUsage:
+    cdef public Py_ssize_t salt
     cdef public Py_ssize_t running_hash
     cdef public Py_ssize_t bucket
     cdef public double began_ms
@@ -56,7 +57,7 @@ cdef class StatementCounter:
     @cython.locals(bucket=Py_ssize_t)
     cpdef Py_ssize_t get_bucket(self, Py_ssize_t statement_hash) except -1
 
-    cpdef Py_ssize_t hash_statement(self, bytes data, Py_ssize_t start) except -1
+    cpdef Py_ssize_t hash_statement(self, bytes data, Py_ssize_t start, SessionUsage usage) except -1
 
     @cython.locals(bucket=Py_ssize_t)
     cpdef begin(self, SessionUsage usage, Py_ssize_t statement_hash, bint is_first, double now_ms)

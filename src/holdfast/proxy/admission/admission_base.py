@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hmac
+import secrets
 from abc import abstractmethod
 from array import array
 from collections.abc import Callable
@@ -13,6 +15,7 @@ from holdfast.proxy.net import syscalls
 
 HASH_BUCKETS: Final = 16384
 UNLIMITED: Final = 1 << 24
+_SALT_KEY: Final = secrets.token_bytes(16)
 SHARED_BUCKET: Final = HASH_BUCKETS
 """The bucket of all queries that have never been quick. They share one burst window."""
 _BUCKET_MASK = HASH_BUCKETS - 1  # these are C variables in the compiled module
@@ -47,6 +50,12 @@ class AdmissionBase:
     def _admit_waiters(self) -> None: ...
 
 
+def compute_salt(user: str, database: str) -> int:
+    """Return the secret that keeps the statements of a login apart from equal or colliding ones of other logins."""
+    digest = hmac.digest(_SALT_KEY, ascii((user, database)).encode(), "sha256")
+    return int.from_bytes(digest[:4], "big") >> 2
+
+
 class SessionUsage:
     """A session's recent statements, for throttling. Times are milliseconds of the monotonic clock."""
 
@@ -59,10 +68,13 @@ class SessionUsage:
         "opening_hash",
         "position",
         "running_hash",
+        "salt",
         "transaction_began_ms",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, salt: int = 0) -> None:
+        self.salt = salt
+        """The result of `compute_salt` for the session's login."""
         self.running_hash = -1
         """Hash of the running statement; -1 if there is none."""
         self.bucket = 0
@@ -110,9 +122,9 @@ class StatementCounter:
         self._quick_hashes = self.executions[:]
         self._shortest_ms = array("d", bytes(8 * HASH_BUCKETS))
 
-    def hash_statement(self, data: bytes, start: int) -> int:
-        """Hash the SQL text from ``start`` on. The compiled module's values differ from those of `headers`."""
-        return headers.hash_statement(data, start)
+    def hash_statement(self, data: bytes, start: int, usage: SessionUsage) -> int:
+        """Hash a session's SQL text from ``start`` on. The compiled module's values differ from those of `headers`."""
+        return headers.hash_statement(data, start) ^ usage.salt
 
     def get_bucket(self, statement_hash: int) -> int:
         """Return the index of a statement in `running` and `windows`."""

@@ -21,7 +21,9 @@ from holdfast.core.config.policy import DEFAULT_POLICY, Policy, QuarantineMode
 from holdfast.core.model.crash import CrashReport
 from holdfast.core.model.proxy_status import QuarantineStatus
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.model.role_lookup import truncate_name
 from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.quarantine_rules import add_crash, is_expired, pass_probation
 from holdfast.core.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_statement
 from holdfast.proxy.admission.admission import Admission, AdmissionFuture
@@ -55,6 +57,8 @@ RecordQuarantineEvent = Callable[[str, int, str | None, dict[str, JsonValue]], N
 
 class PermitHolder(Protocol):
     """The session that holds an admission permit."""
+
+    login: StartupMessage
 
     def get_running_statement(self) -> tuple[bytes, float] | None:
         """Return the text of the running statement and its monotonic start time in milliseconds."""
@@ -91,6 +95,7 @@ class _LostStatement:
 
     target: ServerTarget
     pid: int
+    login: tuple[str, str]
     sql: bytes
     began_ms: float
     lost_ms: float
@@ -181,13 +186,18 @@ class Quarantine(OptionalFeature):
         self._entries[key].probation.share = share
         self._admit_waiters(self._entries[key])
 
-    def is_quarantined(self, sql: bytes) -> bool:
-        return self.is_enabled and fingerprint(sql).id in self._entries
+    def is_quarantined(self, sql: bytes, login: StartupMessage) -> bool:
+        return self.is_enabled and self._find_entry(sql, login) is not None
+
+    def _find_entry(self, sql: bytes, login: StartupMessage) -> _QuarantineEntry | None:
+        entry = self._entries.get(fingerprint(sql).id)
+        return entry if entry is not None and entry.query.applies_to(login.user, login.database) else None
 
     def request_admission(
         self,
         quarantine_permit: QuarantinePermit,
         sql: bytes | None,
+        login: StartupMessage,
         permit: Permit,
         *,
         may_wait: bool,
@@ -199,7 +209,7 @@ class Quarantine(OptionalFeature):
         ``is_executed`` is true if the message executes the statement. ``is_first`` is true if no part of its batch has
         been sent to the server.
         """
-        entry = self._entries.get(fingerprint(sql).id) if sql is not None else None
+        entry = self._find_entry(sql, login) if sql is not None else None
         if entry is None:
             return None
         if quarantine_permit.entry is entry:
@@ -296,13 +306,15 @@ class Quarantine(OptionalFeature):
         """Remember the statement that backend ``pid`` was executing when its connection was lost."""
         holder: PermitHolder | None = permit.holder
         running = holder.get_running_statement() if holder is not None else None
-        if running is None or not self._is_enabled_by_policy:
+        if holder is None or running is None or not self._is_enabled_by_policy:
             return
+        login = truncate_name(holder.login.user), truncate_name(holder.login.database)
         # One byte more than a fingerprint reads, so that it still sees that the text was longer.
-        statement = _LostStatement(target, pid, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms())
+        statement = _LostStatement(target, pid, login, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms())
         self._lost_statements.append(statement)
-        for key, entry in self._entries.items():  # an agent may have terminated the backend at its memory limit
-            if entry.query.memory_bytes and entry.probation.in_flight and fingerprint(statement.sql).id == key:
+        for entry in self._entries.values():  # an agent may have terminated the backend at its memory limit
+            is_limited = entry.query.memory_bytes and entry.probation.in_flight
+            if is_limited and self._find_entry(statement.sql, holder.login) is entry:
                 entry.probation.suspend(statement.lost_ms)
         report, _ = self._unmatched_reports.get(target.node, (None, 0))
         if report is not None and statement.matches(report):
@@ -345,6 +357,7 @@ class Quarantine(OptionalFeature):
             crashes=(report.id,),
             evidence=f"on {report.node}, {report.backend.detail}",
             memory_bytes=report.backend.memory_bytes,
+            logins=(statement.login,),
         )
         query = self._apply_change(query_fingerprint.id, partial(add_crash, new=new)) or new
         self._record_query_event("quarantine.added", query, query.rule)

@@ -198,7 +198,7 @@ class Sampler:
         statements = []
         for pid, session in sessions.items():
             if (running := session.get_running_statement()) is not None:
-                key = QueryKey(session.permit.traffic_class, self._counter.hash_statement(running[0], 0))
+                key = QueryKey(session.permit.traffic_class, self._counter.hash_statement(running[0], 0, session.usage))
                 execution = self._describe(key, server.activity.loads.get(pid, 0.0), costs_ms[pid])
                 statements.append(RunningStatement(session, running[0], execution))
         return statements

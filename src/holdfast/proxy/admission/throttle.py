@@ -161,7 +161,7 @@ class Throttle:
         """Return the limit of a statement, unless it has none or is expected to be cheap in this session."""
         if self.mode is not ThrottlingMode.ON:
             return None
-        statement_hash = self.counter.hash_statement(sql, 0)
+        statement_hash = self.counter.hash_statement(sql, 0, usage)
         by_key = self._queries.by_key
         key = QueryKey(permit.traffic_class, statement_hash)
         if key not in by_key and usage.is_suspect:
@@ -178,14 +178,14 @@ class Throttle:
             familiarity = Familiarity.ESTABLISHED if is_established else Familiarity.FAMILIAR
         return self._queries.predict(key, usage, familiarity)
 
-    def is_query_of(self, query: ThrottledQuery, sql: bytes) -> bool:
+    def is_query_of(self, query: ThrottledQuery, usage: SessionUsage, sql: bytes) -> bool:
         """Return whether a statement is throttled itself, and does not merely lead to ``query`` in a transaction."""
-        key = query.key._replace(statement_hash=self.counter.hash_statement(sql, 0))
+        key = query.key._replace(statement_hash=self.counter.hash_statement(sql, 0, usage))
         return query.key.statement_hash == INFREQUENT or self._queries.by_key.get(key, query).key == key
 
     def join_burst(self, usage: SessionUsage, sql: bytes) -> Waiter | None:
         """Return the wait of a statement that exceeds its query's burst window, or None."""
-        statement_hash = self.counter.hash_statement(sql, 0)
+        statement_hash = self.counter.hash_statement(sql, 0, usage)
         if statement_hash in self._queries.cheap_sessions or not self.counter.is_window_full(statement_hash):
             return None
         if has_data_statement(sql):
@@ -256,9 +256,9 @@ class Throttle:
         self.routed_sessions.pop(session, None)
         self._queries.forget_session(session.usage)
 
-    def record_deadlock(self, permit: Permit, sql: bytes) -> None:
+    def record_deadlock(self, permit: Permit, usage: SessionUsage, sql: bytes) -> None:
         """Count the deadlock of a statement outside a transaction block, and serialize one that deadlocks often."""
-        key = QueryKey(permit.traffic_class, self.counter.hash_statement(sql, 0))
+        key = QueryKey(permit.traffic_class, self.counter.hash_statement(sql, 0, usage))
         if self.mode is ThrottlingMode.OFF or key in self._queries.by_key or len(self._deadlocks) >= _DEADLOCKING_MAX:
             return
         count, first = self._deadlocks.get(key, (0, self._get_count(key.statement_hash)))

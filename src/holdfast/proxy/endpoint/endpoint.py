@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import InitVar, dataclass, field
 from enum import StrEnum
 from functools import partial
@@ -30,6 +30,7 @@ from holdfast.proxy.endpoint.auth_query import AuthQueryRunner, abort_on_reroute
 from holdfast.proxy.endpoint.catalog_versions import CatalogVersionClient
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
+from holdfast.proxy.endpoint.connect_slots import ConnectSlots
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommitLog
@@ -70,6 +71,7 @@ from holdfast.proxy.pool.server_connection import (
     ServerFullError,
     ServerRefusedError,
     ServerUnavailableError,
+    attribute_to_login,
     check_connection,
     check_not_paused,
     log_in,
@@ -148,7 +150,7 @@ class Endpoint:
     server_version: str = ""
     """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
-    _connect_slots: asyncio.Semaphore = field(init=False)
+    _connect_slots: ConnectSlots = field(init=False)
     _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
     _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
@@ -163,7 +165,7 @@ class Endpoint:
         self.replicas = standbys or ReadReplicaSet(self.reactor, self.routing, self.users)
         self._login_timeouts = LoginTimeouts(self.settings.timeouts.server_connect_timeout_ms)
         group = self.admission.group
-        self._connect_slots = asyncio.Semaphore(max(WORKER_CONNECTS_MIN, group.divide(CONCURRENT_CONNECTS_MAX)))
+        self._connect_slots = ConnectSlots(max(WORKER_CONNECTS_MIN, group.divide(CONCURRENT_CONNECTS_MAX)))
         self.commit_tracker = CommitTracker(self.routing)
         self.catalog_versions = CatalogVersionClient(self.routing)
         self.commit_verifier = CommitVerifier(self.routing)
@@ -579,9 +581,11 @@ class Endpoint:
                     self.reclaimer.request(error, held=1)  # an established session also has a claim on busy pools
                 await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
-    def _get_connect_slots(self, parameters: dict[str, str]) -> asyncio.Semaphore:
+    def _get_connect_slots(self, parameters: dict[str, str]) -> AbstractAsyncContextManager[None]:
         """Return separate slots for LDAP, so that a directory that hangs delays no other login."""
-        return self._ldap_slots if self.users.get_credentials(parameters).ldap_password else self._connect_slots
+        if self.users.get_credentials(parameters).ldap_password:
+            return self._ldap_slots
+        return self._connect_slots.use(parameters["user"])
 
     async def _acquire(
         self, requester: ServerRequester, hold: StatementHold, once: bool, pool: Pool | None = None
@@ -717,12 +721,14 @@ class Endpoint:
                         await record_role_defaults(server, timeout_ms)
                     if requester.pool is not None and requester.pool.open_count > 1:  # the first may be an operator's
                         await refuse_reserved_slot(server, timeout_ms)
-                await self._replay_session_state(server, requester)
+                with attribute_to_login(server):
+                    await self._replay_session_state(server, requester)
         except CredentialsRefusedError as refused:
             self._log_login_failure(target, parameters, refused.report)
             raise
         except ServerUnavailableError as unavailable:
-            self.report_outcome(target, unavailable.outcome)
+            if unavailable.concerns_server:
+                self.report_outcome(target, unavailable.outcome)
             self._record_connect_failure(target, unavailable)
             self._mark_unavailable(target.node)  # its circuit breaker stays closed if it has responded
             if isinstance(unavailable, ServerFullError):
@@ -822,7 +828,10 @@ class Endpoint:
 
     def _record_connect_failure(self, target: ServerTarget, unavailable: ServerUnavailableError) -> None:
         reason = str(unavailable)
-        self.route_cache.is_failing = not isinstance(unavailable, ServerFullError)
+        if isinstance(unavailable, ServerFullError):
+            self.route_cache.is_failing = False
+        elif unavailable.concerns_server:
+            self.route_cache.is_failing = True
         self.counters.servers_refused += 1
         if reason != self._last_connect_error:
             log.info("server.connect_failed", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)

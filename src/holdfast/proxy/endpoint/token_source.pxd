@@ -13,7 +13,6 @@ cdef double _MAX_READ_DELAY_S
 
 cdef class TokenSource(OptionalFeature):
     cdef public long long commits
-    cdef public str _token_prefix
     cdef long long _issued_count
     cdef long long _epoch
     cdef unsigned long long _lsn
@@ -27,6 +26,6 @@ cdef class TokenSource(OptionalFeature):
     cpdef record_commit(self, double sent_s, double now_s)
 
     @cython.locals(text=str)
-    cpdef tuple issue_token(self, long long epoch, long long pid, double checked_s)
+    cpdef tuple issue_token(self, str prefix, long long epoch, long long pid, double checked_s)
 
     cpdef bint record_token_row(self, long long epoch, bytes row, double sent_s) except -1

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-
 from holdfast.proxy.routing.route_cache import OptionalFeature
 
 IssuedToken = tuple[bytes, int, int]
@@ -22,7 +20,6 @@ class TokenSource(OptionalFeature):
         super().__init__()
         self.commits = 0
         """Number of tokens that a server reported as written to the WAL."""
-        self._token_prefix = secrets.token_hex(8)
         self._issued_count = self._epoch = self._lsn = 0
         self._sent_s = 0.0
         self.last_commit_s = 0.0
@@ -52,14 +49,14 @@ class TokenSource(OptionalFeature):
         self.first_commit_s = self.first_commit_s or now_s
         self.record_commit(min(sent_s, arrived_s), arrived_s)
 
-    def issue_token(self, epoch: int, pid: int, checked_s: float) -> IssuedToken:
+    def issue_token(self, prefix: str, epoch: int, pid: int, checked_s: float) -> IssuedToken:
         """Return a new token for backend ``pid``, in the format that `TokenQuery` describes.
 
         ``checked_s`` is a monotonic time at which the backend was running. A crash ends all backends and discards
         unflushed WAL, so the LSN of a token that was sent before that time may lie beyond the current end of WAL.
         """
         self._issued_count += 1
-        text = f"{self._token_prefix}-{self._issued_count}-{pid}"
+        text = f"{prefix}-{self._issued_count}-{pid}"
         return text.encode(), epoch, self._lsn if epoch == self._epoch and self._sent_s > checked_s else 0
 
     def record_token_row(self, epoch: int, row: bytes, sent_s: float) -> bool:

@@ -85,8 +85,8 @@ class CircuitBreakers:
     def attempt(self, target: ServerTarget) -> Iterator[bool]:
         """Yield whether the block may try the server, and record the result.
 
-        `ServerUnavailableError` counts as a failure. `ServerNotReadyError` and `ServerRefusedError` do not, because the
-        server responded.
+        `ServerUnavailableError` counts as a failure if it concerns the server. `ServerNotReadyError` and
+        `ServerRefusedError` do not, because the server responded.
         """
         entry = self._servers.get(_make_key(target))
         if entry is None:
@@ -102,8 +102,8 @@ class CircuitBreakers:
         except (ServerRefusedError, ServerNotReadyError):
             outcome = AttemptOutcome.ALIVE
             raise
-        except ServerUnavailableError:
-            outcome = AttemptOutcome.FAILED
+        except ServerUnavailableError as error:
+            outcome = AttemptOutcome.FAILED if error.concerns_server else AttemptOutcome.ALIVE
             raise
         finally:
             with self._record_transition(entry):

@@ -10,8 +10,8 @@ import ssl
 import struct
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, Protocol, cast
@@ -110,6 +110,9 @@ open_backends: Final[dict[tuple[str, int], dict[int, int]]] = {}
 class ServerUnavailableError(Exception):
     """The server is unreachable, not ready, or not in the expected role. The caller may retry."""
 
+    concerns_server = True
+    """False if the user or the owner of the database may have caused it, so that it says nothing about other logins."""
+
     @property
     def outcome(self) -> ProxyContactResult:
         if isinstance(self.__cause__, TimeoutError):
@@ -120,7 +123,11 @@ class ServerUnavailableError(Exception):
 
 
 class ServerNotReadyError(ServerUnavailableError):
-    """The server responded, but is not ready or not in the role that the cluster state gives it."""
+    """The server responded, but is not ready."""
+
+
+class ServerRoleError(ServerNotReadyError):
+    """The server is not in the role that the cluster state gives it."""
 
 
 class ServerFullError(ServerNotReadyError):
@@ -207,6 +214,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.on_end: Callable[[ServerConnection], None] | None = None
         self.has_ended = False
         self.has_responded = False
+        self.is_accepted = False
+        """True once the server has sent an authentication message, which it does only while it accepts logins."""
         self.has_sent_password = False
         """True if the server has asked for the cleartext password."""
         self.has_sent_proof = False
@@ -444,6 +453,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     ) -> None:
         (code,) = struct.unpack_from("!I", body)
         self.awaits_directory = False
+        self.is_accepted = True
         self.has_sent_proof |= code != m.AUTH_OK
         try:
             if code == m.AUTH_SASL and (mechanism := scram.choose_mechanism(body[4:].decode("latin-1").split("\0"))):
@@ -492,11 +502,11 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self._record_shown_settings(values)
         if in_recovery == b"t":
             if self.target.is_primary:
-                raise ServerNotReadyError(f"{self.target.node} is still a standby")
+                raise ServerRoleError(f"{self.target.node} is still a standby")
         elif not self.target.is_primary:
-            raise ServerNotReadyError(f"{self.target.node} is not a standby")
+            raise ServerRoleError(f"{self.target.node} is not a standby")
         elif wal_file is None or int(wal_file[:8], 16) != self.target.epoch:
-            raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
+            raise ServerRoleError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
             self.checked_lsn = Lsn.parse(position.decode())
             self.checked_s = time.monotonic()
@@ -514,7 +524,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         *rows, (is_standby,), (role_id,) = await self.query(sql)
         self._record_role_id(role_id)
         if (is_standby == b"on") == self.target.is_primary:
-            raise ServerNotReadyError(f"{self.target.node} does not have the role that the cluster state gives it")
+            raise ServerRoleError(f"{self.target.node} does not have the role that the cluster state gives it")
         self._record_shown_settings([row[0] or b"" for row in rows])
 
     async def identify_role(self) -> None:
@@ -537,7 +547,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """Verify that the server is the primary of the target's epoch. A physical walsender runs no SQL."""
         timelines = [row[1:2] for row in await self.query("IDENTIFY_SYSTEM")]
         if self.parameters.get("in_hot_standby") == "on" or timelines != [[b"%d" % self.target.epoch]]:
-            raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
+            raise ServerRoleError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         if self.is_logical_walsender:  # after an error, the agent reports a direct consumer
             await self._execute(m.query(f"select pg_catalog.pg_try_advisory_lock_shared({RELAYED_LOCK_KEY})"))
 
@@ -776,15 +786,30 @@ async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> Asy
     def should_wait() -> bool:
         return connection.awaits_directory or (target.is_primary and connection.has_responded)
 
+    with attribute_to_login(connection):
+        try:
+            async with Wait(timeout_ms / 1000, is_alive=should_wait):
+                yield
+        except (OSError, TimeoutError, ProtocolViolationError) as error:
+            connection.drop()
+            reason = str(error) or f"no response within {timeout_ms} ms"
+            raise ServerUnavailableError(f"{target.node} at {target.host}:{target.port}: {reason}") from error
+        except BaseException:
+            connection.drop()
+            raise
+
+
+@contextmanager
+def attribute_to_login(connection: ServerConnection) -> Iterator[None]:
+    """Clear `concerns_server` of a failure after the server has begun to authenticate the connection.
+
+    From then on, a user can make the backend stall or fail: with ``post_auth_delay``, a timeout, a lock or a signal.
+    """
     try:
-        async with Wait(timeout_ms / 1000, is_alive=should_wait):
-            yield
-    except (OSError, TimeoutError, ProtocolViolationError) as error:
-        connection.drop()
-        reason = str(error) or f"no response within {timeout_ms} ms"
-        raise ServerUnavailableError(f"{target.node} at {target.host}:{target.port}: {reason}") from error
-    except BaseException:
-        connection.drop()
+        yield
+    except ServerUnavailableError as error:
+        if connection.is_accepted and not isinstance(error, ServerRoleError):
+            error.concerns_server = False
         raise
 
 

@@ -14,6 +14,7 @@ cdef class ServerConnectionBase(ListNode):
     cdef public int status
     cdef public bint on_hold
     cdef public double opened_s
+    cdef public str token_prefix
     cdef public int pending_cancels
     cdef public bint has_unconfirmed_cancel
     cdef public double cancelled_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from typing import Any, Final, Protocol
 
 from holdfast.core.pgwire import messages as m
@@ -35,6 +36,8 @@ class ServerConnectionBase(ListNode):
         super().__init__()
         self.parameters = ServerParameters()
         self.backend_state = BackendState()
+        self.token_prefix = secrets.token_hex(8)
+        """The secret part of its commit tokens. A client may learn its own, and every role can write any token."""
         self.status = m.IDLE
         self.on_hold = False
         """True if new statements must wait for a switchover."""

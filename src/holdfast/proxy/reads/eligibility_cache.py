@@ -27,26 +27,26 @@ _Value = TypeVar("_Value")
 class EligibilityCache:
     """Record of which statements have succeeded or failed on standbys, shared by the proxy's sessions.
 
-    A success applies only to the same login and session settings.
+    A failure applies only to the same user and database, a success only to the same login and session settings.
     """
 
-    _failed: dict[bytes, float] = field(default_factory=dict)
+    _failed: dict[tuple[str, str, bytes], float] = field(default_factory=dict)
     _failed_settings: dict[tuple[PoolKey, bytes], float] = field(default_factory=dict)
     _succeeded: dict[tuple[PoolKey, bytes, bytes], None] = field(default_factory=dict)
 
-    def has_failed(self, sql: bytes) -> bool:
+    def has_failed(self, key: PoolKey, sql: bytes) -> bool:
         """Return whether the statement failed on a standby recently or is known to write."""
-        until_s = self._failed.get(strip_tags(sql))
+        until_s = self._failed.get(_identify(key, sql))
         return until_s is not None and time.monotonic() < until_s
 
-    def is_known_write(self, sql: bytes) -> bool:
-        return self._failed.get(strip_tags(sql)) == math.inf
+    def is_known_write(self, key: PoolKey, sql: bytes) -> bool:
+        return self._failed.get(_identify(key, sql)) == math.inf
 
-    def record_failure(self, sql: bytes, sqlstate: str) -> None:
+    def record_failure(self, key: PoolKey, sql: bytes, sqlstate: str) -> None:
         if sqlstate in _TRANSIENT_SQLSTATES:
             return
         until_s = math.inf if sqlstate == _READ_ONLY_VIOLATION else time.monotonic() + _FAILURE_TTL_S
-        _put_bounded(self._failed, strip_tags(sql), until_s, _FAILED_MAX)
+        _put_bounded(self._failed, _identify(key, sql), until_s, _FAILED_MAX)
 
     def record_settings_failure(self, key: PoolKey, settings_digest: bytes, sqlstate: str) -> None:
         """Record that a standby rejected a session's settings."""
@@ -73,3 +73,7 @@ def _put_bounded(cache: dict[_Key, _Value], key: _Key, value: _Value, max_size: 
     if len(cache) >= max_size:
         del cache[next(iter(cache))]
     cache[key] = value
+
+
+def _identify(key: PoolKey, sql: bytes) -> tuple[str, str, bytes]:
+    return key.user, key.database, strip_tags(sql)

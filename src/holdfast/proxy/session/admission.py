@@ -122,6 +122,7 @@ class SessionAdmission:
         return session.endpoint.quarantine.request_admission(
             self.quarantine_permit,
             request.sql,
+            session.login,
             session.permit,
             may_wait=not self._has_locks,
             is_executed=request.kind in EXECUTING_MESSAGES,
@@ -139,7 +140,8 @@ class SessionAdmission:
 
     def count_statement(self, sql: bytes) -> None:
         counter = self._session.endpoint.throttle.counter
-        counter.begin(self._session.usage, counter.hash_statement(sql, 0), not self._has_locks, time.monotonic() * 1000)
+        usage = self._session.usage
+        counter.begin(usage, counter.hash_statement(sql, 0, usage), not self._has_locks, time.monotonic() * 1000)
 
     def record_statement_end(self, replies: ResponseTracker) -> None:
         """Count the completed statements, and release the permit if their transaction has ended."""
@@ -172,4 +174,4 @@ class SessionAdmission:
         if data.find(_DEADLOCK_FIELD) >= 0 and session.response_queue.status == m.IDLE:
             running = session.get_running_statement()
             if running is not None and session.endpoint.kind is EndpointKind.WRITE:
-                session.endpoint.throttle.record_deadlock(session.permit, running[0])
+                session.endpoint.throttle.record_deadlock(session.permit, session.usage, running[0])

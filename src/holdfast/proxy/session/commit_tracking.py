@@ -149,7 +149,8 @@ class CommitTracking:
         session = self._session
         tracker = session.endpoint.commit_tracker
         pid = server.process_id
-        text, epoch, lsn = self._sent_token or tracker.issue_token(server.target.epoch, pid, server.checked_s)
+        prefix = server.token_prefix
+        text, epoch, lsn = self._sent_token or tracker.issue_token(prefix, server.target.epoch, pid, server.checked_s)
         token = CommitToken(text.decode(), epoch, max(Lsn(lsn), server.checked_lsn), pid)
         return token, session.build_token_content(text)
 

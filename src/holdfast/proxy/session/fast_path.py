@@ -19,7 +19,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS
 from holdfast.proxy.admission.admission import AdmissionFuture
-from holdfast.proxy.admission.admission_base import AdmissionBase, SessionUsage, StatementCounter
+from holdfast.proxy.admission.admission_base import AdmissionBase, SessionUsage, StatementCounter, compute_salt
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
@@ -93,7 +93,7 @@ class FastPath(SessionBase):
         self._admission: AdmissionBase = endpoint.admission
         self._quarantine: OptionalFeature = endpoint.quarantine
         self._throttle: StatementCounter = endpoint.throttle.counter
-        self.usage = SessionUsage()
+        self.usage = SessionUsage(compute_salt(login.user, login.database))
         self._statement_hash = 0  # of the fast batch
         self._commit_tracker: TokenSource = endpoint.commit_tracker
         self._stale_cache: OptionalFeature = endpoint.stale_cache
@@ -316,7 +316,7 @@ class FastPath(SessionBase):
             batch.reset()
             return False
         text = batch.data if batch.is_simple else batch.sql
-        self._statement_hash = self._throttle.hash_statement(text, 5 * batch.is_simple)
+        self._statement_hash = self._throttle.hash_statement(text, 5 * batch.is_simple, self.usage)
         if self._needs_general_path():
             batch.reset()
             return False
@@ -432,7 +432,7 @@ class FastPath(SessionBase):
             return True
         if self.permit.is_throttled or self._throttle.may_delay(self.usage, self._statement_hash):
             return True
-        return self._quarantine.is_enabled and self.endpoint.quarantine.is_quarantined(self.fast_batch.text)
+        return self._quarantine.is_enabled and self.endpoint.quarantine.is_quarantined(self.fast_batch.text, self.login)
 
     def _send(self, server: ServerConnection, is_idle: bool, now_s: float) -> bool:
         """Send the fast batch; return False if it cannot be translated or is not admitted."""
@@ -503,7 +503,8 @@ class FastPath(SessionBase):
         has_written = self.replies.queue.writes == _CERTAIN_WRITES
         if not (argument_count and batch.needs_token(has_written)):
             return data
-        batch.token = self._commit_tracker.issue_token(server.target.epoch, server.process_id, server.checked_s)
+        prefix = server.token_prefix
+        batch.token = self._commit_tracker.issue_token(prefix, server.target.epoch, server.process_id, server.checked_s)
         content = self.build_token_content(batch.token[0])
         return batch.add_token(data, content, argument_count if has_written else 0)
 

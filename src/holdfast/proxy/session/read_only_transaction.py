@@ -182,7 +182,7 @@ class ReadOnlyTransaction:
         ):
             return PrimaryNeed.REQUIRED
         need, code = rate_statements(sql)
-        if session.endpoint.quarantine.is_enabled and session.endpoint.quarantine.is_quarantined(sql):
+        if session.endpoint.quarantine.is_enabled and session.endpoint.quarantine.is_quarantined(sql, session.login):
             need = max(need, PrimaryNeed.PREFERRED)
         return max(need, *(_rate_objects(catalog, code, sql) for catalog in (session.catalog, self._primary_catalog)))
 

@@ -147,7 +147,7 @@ class ReadRouter:
         self._record_hidden_error(read)
         canary = self._replicas.canary
         if canary is None or not canary.is_on_canary(read.server):  # its errors say nothing about the other standbys
-            self._eligibility_cache.record_failure(read.text, read.sqlstate)
+            self._eligibility_cache.record_failure(self._session.pool_key, read.text, read.sqlstate)
 
     def _record_hidden_error(self, work: RoutedWork) -> None:
         if self._replicas.canary is not None and work.text:
@@ -169,7 +169,9 @@ class ReadRouter:
             sql_offset = HEADER_BYTES + len(batch.name) + 1
             if parse_message[:1] != _PARSE or not parse_message.startswith(batch.sql + b"\0", sql_offset):
                 return False
-        return is_read_only(batch.text) and not self._eligibility_cache.is_known_write(batch.text)
+        return is_read_only(batch.text) and not self._eligibility_cache.is_known_write(
+            self._session.pool_key, batch.text
+        )
 
     def _needs_own_server(self, batch: FastBatch) -> bool:
         """Return whether the batch prepares a statement for later use, or uses one that must be prepared again."""
@@ -226,9 +228,9 @@ class ReadRouter:
             and session.replies.reported_parameters.get("standard_conforming_strings") == "on"
             and not session.endpoint.databases.is_database_paused(session.login.database)
             and not session.endpoint.databases.holds.is_draining
-            and not self._eligibility_cache.has_failed(text)
+            and not self._eligibility_cache.has_failed(self._session.pool_key, text)
             and not self._eligibility_cache.have_settings_failed(self._session.pool_key, session.state.settings_key)
-            and not (quarantine.is_enabled and quarantine.is_quarantined(text))
+            and not (quarantine.is_enabled and quarantine.is_quarantined(text, self._session.login))
         )
 
     def _keeps_isolation(self, standby: ServerConnection | None = None) -> bool:
@@ -527,7 +529,7 @@ class ReadRouter:
         is_usable = server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
         needs_primary = bool(work.text) and _needs_primary(work.catalog.hazards, work.text)
         if needs_primary:
-            self._eligibility_cache.record_failure(work.text, _NOT_SUPPORTED)
+            self._eligibility_cache.record_failure(self._session.pool_key, work.text, _NOT_SUPPORTED)
         has_settings = self._has_own_defaults(server) and self._keeps_isolation(server)
         if is_usable and not needs_primary and has_settings and self._align_parameters(work):
             work.catalog.record_standby_use(server)
@@ -549,7 +551,9 @@ class ReadRouter:
         if names:
             fix = "use the same values for these parameters on all nodes"
             log.warning("replica.parameter_mismatch", node=work.server.target.node, parameters=names, fix=fix)
-            self._eligibility_cache.record_failure(work.text or _ANY_TRANSACTION, _NOT_SUPPORTED)
+            self._eligibility_cache.record_failure(
+                self._session.pool_key, work.text or _ANY_TRANSACTION, _NOT_SUPPORTED
+            )
         return not names
 
 

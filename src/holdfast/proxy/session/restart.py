@@ -354,7 +354,8 @@ def _may_have_crashed(session: SessionView, server: ServerConnection) -> bool:
         return True
     if (time.monotonic() - session.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
         return True
-    return any(map(session.endpoint.quarantine.is_quarantined, list_batch_statements(session) or ()))
+    quarantine = session.endpoint.quarantine
+    return any(quarantine.is_quarantined(sql, session.login) for sql in list_batch_statements(session) or ())
 
 
 def _is_synchronous(session: SessionView, server: ServerConnection) -> bool:

@@ -148,7 +148,9 @@ class SessionThrottling:
         session = self._session
         throttle = session.endpoint.throttle
         if self.throttle_permit.limit is not None:
-            self._is_query_running = any(throttle.is_query_of(self.throttle_permit.query, sql) for sql in texts)
+            self._is_query_running = any(
+                throttle.is_query_of(self.throttle_permit.query, session.usage, sql) for sql in texts
+            )
             return
         for sql in texts if throttle.counter.is_enforcing else ():
             if (prediction := throttle.predict(session.permit, self.usage, sql)) is not None:
@@ -170,7 +172,7 @@ class SessionThrottling:
         if prediction.query.limit.rule is ThrottleRule.DEADLOCKS and self.throttle_permit.has_locks:
             return
         self.prediction = prediction
-        self._is_query_running = any(throttle.is_query_of(prediction.query, sql) for sql in texts)
+        self._is_query_running = any(throttle.is_query_of(prediction.query, session.usage, sql) for sql in texts)
         result = throttle.request(self, prediction)
         session.set_throttled(self.throttle_permit.limit is not None)
         if result is True:

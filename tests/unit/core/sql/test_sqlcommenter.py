@@ -49,9 +49,9 @@ def test_statements_with_different_tags_share_cache_entries() -> None:
     assert split_statements(first) is split_statements(second)
     eligibility, key = EligibilityCache(), PoolKey("app", "app", frozenset(), UNKNOWN_ROLE_VERSION)
     eligibility.record_success(key, b"", first)
-    eligibility.record_failure(first, "25006")
+    eligibility.record_failure(key, first, "25006")
     assert eligibility.has_succeeded(key, b"", second)
-    assert eligibility.is_known_write(second)
+    assert eligibility.is_known_write(key, second)
     schedule, keys = CatalogCheckSchedule(1), set()
     for sql in (first, second):
         UnverifiedStatements(schedule).add(sql)
