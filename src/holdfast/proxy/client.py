@@ -849,7 +849,7 @@ class ProxyClient(asyncio.Protocol):
         self.session = session
         self.timer = session.timer
         self._task = self._data_future = None  # saves memory on idle connections
-        self._steps = self._provisional = None
+        self._steps = self._provisional = self._role = None
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket
             session.attach_socket(self._transport.socket)

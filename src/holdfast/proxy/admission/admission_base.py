@@ -7,6 +7,7 @@ import secrets
 from abc import abstractmethod
 from array import array
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final
 
 from holdfast.core.pgwire import headers
@@ -50,6 +51,7 @@ class AdmissionBase:
     def _admit_waiters(self) -> None: ...
 
 
+@lru_cache(maxsize=1024)  # idle sessions share the integer
 def compute_salt(user: str, database: str) -> int:
     """Return the secret that keeps the statements of a login apart from equal or colliding ones of other logins."""
     digest = hmac.digest(_SALT_KEY, ascii((user, database)).encode(), "sha256")
