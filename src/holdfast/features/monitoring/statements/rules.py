@@ -27,6 +27,7 @@ _OWN_STATEMENT: Final = re.compile(
     r"logical_emit_message|cancel_backend)\(|"
     r"select pg_catalog\.inet_client_addr\(\)$|"
     r"select count\(\*\) > current_setting\(.* from pg_stat_get_activity\(|"
+    r"select r\.oid, concat_ws\(.{1,9} case when not r\.rolcanlogin or |"
     r"select backend_type, wait_event_type, wait_event from pg_catalog\.pg_stat_get_activity\(|"
     r"select rolname, rolpassword, extract\(\S+ from rolvaliduntil\) from pg_catalog\.pg_authid |"
     r"begin isolation level read committed; set local statement_timeout = \?; set local (jit|search_path) |"

@@ -13,7 +13,7 @@ from holdfast.proxy.protocol import catalog_queries, inspection
 SCRIPTS = {
     "wait": cancellation._WAIT_SQL,
     "role": server_connection.ROLE_CHECK_SQL,
-    "role version": "; ".join(map(inspection.mark_own, server_connection._ROLE_VERSION_SQL.split("; "))),
+    "role version": server_connection._ROLE_VERSION_SQL,
     "reserve": server_connection._USES_RESERVE_SQL,
     "versions": catalog_queries._VERSIONS_SQL,
     "definitions": catalog_queries._DEFINITIONS_SQL,
