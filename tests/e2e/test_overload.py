@@ -61,11 +61,19 @@ async def test_primary_at_max_connections_is_overloaded_and_not_replaced(small: 
         before, leader = await read_cluster_state(cluster), await current_leader(cluster)
         dsn = await cluster.direct_dsn(leader)
         sessions: list[psycopg.AsyncConnection[tuple[object, ...]]] = []
-        with contextlib.suppress(psycopg.OperationalError):
-            while len(sessions) < CONNECTIONS:
-                sessions.append(await stack.enter_async_context(await connect(dsn)))
-        assert len(sessions) < CONNECTIONS, "the server should have refused a connection"
-        await wait_for_health_state(cluster, HealthState.OVERLOADED, 3)
+
+        async def take_free_slots() -> None:
+            with contextlib.suppress(psycopg.OperationalError):
+                while len(sessions) < CONNECTIONS:
+                    sessions.append(await stack.enter_async_context(await connect(dsn)))
+            assert len(sessions) < CONNECTIONS, "the server should have refused a connection"
+
+        # The agents' short sessions leave free slots when they end, and two of those are below the threshold.
+        overload = asyncio.create_task(wait_for_health_state(cluster, HealthState.OVERLOADED, 3))
+        while not overload.done():
+            await take_free_slots()
+            await asyncio.wait([overload], timeout=0.5)
+        await overload
         await asyncio.sleep(2 * Timeouts().hang_timeout_ms / 1000)
         after = await read_cluster_state(cluster)
         assert (after.epoch, after.leader) == (before.epoch, before.leader)
