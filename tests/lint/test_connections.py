@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 
 import pytest
 
@@ -65,6 +66,14 @@ def test_only_listed_modules_open_connections() -> None:
         name for name, text in sources.items() if ("connect" in text or "ession" in text) and opens_connection(text)
     }
     assert found == ALLOWED.keys(), "Use holdfast.postgres.admin or holdfast.postgres.owner_login."
+
+
+def test_no_module_sends_statements_past_the_check_of_a_superusers_cursor() -> None:
+    bypass = re.compile(r"cursor_factory|Cursor\(|cursor\([^)]|pgconn\.(exec_|send_)|\bEXEMPTION\b")
+    package = ROOT / "src/holdfast"
+    found = {str(path.relative_to(package)) for path in package.rglob("*.py") if bypass.search(path.read_text())}
+    owners = {"core/sql/schemas.py", "postgres/exemption.py", "postgres/session.py"}
+    assert found == {*owners, "postgres/owner_login.py"}, "Use Connection.execute, or holdfast.postgres.exemption."
 
 
 @pytest.mark.parametrize(

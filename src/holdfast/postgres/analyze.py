@@ -9,6 +9,7 @@ import psycopg
 
 from holdfast.core.model.quoting import format_name
 from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.owner_login import NO_LOGIN_TRIGGERS, PrivilegedOwnerError, create_login
 from holdfast.postgres.session import Connection, format_error
 
@@ -58,7 +59,7 @@ async def _analyze(session: Connection, tables: Sequence[str]) -> list[str]:
     failures = []
     for table in tables:
         try:
-            await session.execute(f"ANALYZE {table}".encode())
+            await session.execute(exempt(f"ANALYZE {table}").encode())
         except psycopg.DatabaseError as error:
             if session.closed:
                 raise

@@ -25,6 +25,7 @@ from holdfast.core.model.quoting import format_name, quote_identifier, quote_lit
 from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.event_triggers import run_without_event_triggers
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, UNTRACKED, Connection, connect, format_error
 
@@ -239,16 +240,18 @@ async def read_table(
         if not rows:
             raise renamed
         ((array_type,),) = rows
-        # No lock prevents the exchange of two schemas. With any other relation, this fails before planning.
+        source = f"{'' if includes_children else 'ONLY'} {quote_identifier(*name_parts)} AS t"
+        # No lock prevents the exchange of two schemas. With any other relation, this fails before the server analyzes
+        # the other clauses, whose constants it would pass to the constraints of that relation's types.
         if array_type is not None:  # a sequence has no row type
-            condition = f"({condition}) AND (true OR array_eq(ARRAY[t.*], $1))"
-        table = f"{'' if includes_children else 'ONLY'} {quote_identifier(*name_parts)}"
-        query = f"SELECT {select_list} FROM {table} AS t WHERE {condition}"
+            source += " JOIN (SELECT) AS identity ON true OR array_eq(ARRAY[t.*], $1)"
+        query = f"SELECT {select_list} FROM {source} WHERE {condition}"
         if group_by is not None:
             query += f" GROUP BY {group_by}"
         await _prepare(session, "holdfast_read", query, array_type or session.adapters.types["text"].array_oid)
         # One message, because a recovery conflict would terminate a session that is idle in its transaction.
-        cursor = await session.execute("; ".join((*preparations, "EXECUTE holdfast_read(NULL)", cleanup)).encode())
+        statements = "; ".join((*preparations, "EXECUTE holdfast_read(NULL)", cleanup))
+        cursor = await session.execute(exempt(statements).encode())  # an import's role may be a superuser
     except psycopg.Error as error:
         if session.info.transaction_status is TransactionStatus.INERROR:
             await session.execute(cleanup.encode())

@@ -102,7 +102,10 @@ _HAS_UNTRUSTED_OWNER: Final = f"""EXISTS (
 """
 """True if one of the objects belongs to a role that is not a superuser, and so may contain that role's code."""
 OWNERSHIP_CHECKS: Final[Mapping[str, str]] = {
-    name: f"DO $$ BEGIN PERFORM 'holdfast.{name}'::regclass; IF {_HAS_UNTRUSTED_OWNER} THEN "
+    name: f"DO $$ BEGIN PERFORM 'holdfast.{name}'::regclass; IF {_HAS_UNTRUSTED_OWNER} OR NOT EXISTS ("
+    # The same snapshot must show the table, which its owner could have renamed for this moment.
+    "SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace "
+    f"WHERE nspname = 'holdfast' AND relname = '{name}') THEN "
     "RAISE 'schema holdfast or an object in it is not owned by a superuser'; END IF; END $$"
     for name in _TABLES
 }

@@ -20,16 +20,19 @@ from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import Loader
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq.abc import PGresult
+from psycopg.sql import Composable
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import shorten
 from holdfast.core.model.session_options import (
     ALLOW_DDL,
     LOGIN_TRIGGER_MAJOR,
+    SAFE_SEARCH_PATH,
     TRANSACTION_TIMEOUT_MAJOR,
     build_options,
     suppresses_triggers,
 )
+from holdfast.core.sql.schemas import find_foreign_code
 from holdfast.system.cpu_wait import PidSource
 from holdfast.system.waiting import Wait
 
@@ -113,6 +116,33 @@ class _LenientTextLoader(Loader):
         return bytes(data).decode(errors="replace")
 
 
+class ForeignCodeError(psycopg.ProgrammingError):
+    """Refusal to send a statement that could run users' code as a superuser. It shows a defect in Holdfast."""
+
+
+class _SuperuserCursor(psycopg.AsyncCursor[tuple[Any, ...]]):
+    """The cursor of every superuser's session. It sends nothing that `find_foreign_code` objects to."""
+
+    def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return super().execute(self._check(query), *arguments, **options)
+
+    def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return super().executemany(self._check(query), *arguments, **options)
+
+    def stream(self, query: Any, *arguments: Any, **options: Any) -> Any:
+        return super().stream(self._check(query), *arguments, **options)
+
+    def copy(self, statement: Any, *arguments: Any, **options: Any) -> Any:
+        return super().copy(self._check(statement), *arguments, **options)
+
+    def _check(self, query: str | bytes | Composable) -> Any:
+        text = query.as_bytes(self) if isinstance(query, Composable) else query
+        has_safe_path = self.connection.closed or f"search_path={SAFE_SEARCH_PATH} " in self.connection.info.options
+        if reason := find_foreign_code(text.encode() if isinstance(text, str) else text, has_safe_path):
+            raise ForeignCodeError(f"refused to run a statement as a superuser: {reason}. Report this as a defect")
+        return query
+
+
 class ClosableConnection(psycopg.AsyncConnection[tuple[Any, ...]]):
     """A connection that may be closed while another task is waiting for it.
 
@@ -159,7 +189,8 @@ async def connect(
     round trip. With ``close_on_cancel``, cancelling a statement closes the connection at once, without contacting the
     server. ``keywords`` go to psycopg. Raises psycopg.Error.
 
-    With `SUPERUSER_SETTINGS`, no login trigger fires.
+    With `SUPERUSER_SETTINGS`, no login trigger fires. A superuser's connection raises `ForeignCodeError` for a
+    statement that could run code from outside ``pg_catalog``.
     """
     # PGCLIENTENCODING would take precedence over the options.
     keywords.setdefault("client_encoding", (settings or {}).get("client_encoding", "UTF8"))
@@ -185,7 +216,14 @@ async def connect(
     except BaseException:
         await connection.close()
         raise
+    if _is_superuser(connection):
+        connection.cursor_factory = _SuperuserCursor
     return connection
+
+
+def _is_superuser(connection: Connection) -> bool:
+    # While the current role is another one, the server reports "off".
+    return connection.info.parameter_status("is_superuser") == "on" or connection.info.user == "postgres"
 
 
 async def _log_in_to_unknown_version(

@@ -15,7 +15,7 @@ from holdfast.features.deploy.apply import queries
 from holdfast.features.deploy.apply.objects import plan_objects
 from holdfast.features.deploy.apply.queries import ObjectManager
 from holdfast.features.deploy.apply.types import DatabaseChange, Declaration
-from holdfast.postgres.session import connect
+from holdfast_lab.sandbox.connection import connect
 from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, Connection, HostileDatabase
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
 

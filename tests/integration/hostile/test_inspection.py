@@ -28,9 +28,9 @@ from holdfast.postgres.activity_stats import sample_activity
 from holdfast.postgres.client_sessions import list_client_sessions
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.server import Server
-from holdfast.postgres.session import connect
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import WalEndFinder
+from holdfast_lab.sandbox.connection import connect
 from tests.support.postgres import hostile
 from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, VALUE, Connection, HostileDatabase
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, ignore_progress

@@ -9,8 +9,8 @@ from holdfast.core.model.inventory import Tablespace
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
-from holdfast.postgres.session import connect
 from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
+from holdfast_lab.sandbox.connection import connect
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
 

@@ -14,12 +14,12 @@ from typing import Any, Final
 import psycopg
 
 from holdfast.core.model.errors import HoldfastError
-from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.cdc.scenario import wait_for_primary
 from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.connection import connect
 from holdfast_lab.sandbox.startup import temporary_cluster
 
 _HARMFUL: Final = {"enable_indexscan": "off", "enable_bitmapscan": "off"}

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from holdfast.core.model.quoting import quote_literal
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory
-from holdfast.postgres.session import DATABASE, Connection, connect
+from holdfast.postgres.session import DATABASE, Connection
+from holdfast_lab.sandbox.connection import connect
 
 FIXTURE_DATABASE: Final = "fixture"
 FIXTURE_TABLESPACE: Final = "fixture_space"

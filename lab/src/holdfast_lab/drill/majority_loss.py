@@ -17,11 +17,11 @@ from holdfast.accounting.loss_proof import remove_duplicates
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.etcd_members import EtcdMembers, find_endpoints
-from holdfast.postgres.session import connect
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
+from holdfast_lab.sandbox.connection import connect
 from holdfast_lab.timeouts import DrillTimeouts
 
 _OLD_HOSTS = ("n1", "n2")

@@ -17,6 +17,7 @@ from typing import Final
 import psycopg
 
 from holdfast.core.model.quoting import escape_for_terminal, format_name, quote_identifier
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.owner_login import read_table
 from holdfast.postgres.session import Connection
 from holdfast.system.tasks import gather_all
@@ -247,7 +248,7 @@ async def _hash_export(
     positions = [columns.stored.index(name) for name in columns.key]
     groups: dict[int, Digest] = {}
     # The rollback releases the lock.
-    async with exporter.transaction(force_rollback=True), exporter.cursor().copy(statement.encode()) as lines:
+    async with exporter.transaction(force_rollback=True), exporter.cursor().copy(exempt(statement).encode()) as lines:
         async for line in lines:
             row = bytes(line[:-1])
             values = row.split(b"\t")

@@ -14,6 +14,7 @@ import re
 from typing import Final
 
 from holdfast.core.model.session_options import ALLOW_DDL, LOGIN_PATTERN
+from holdfast.postgres.exemption import exempt
 
 
 def build_subscription(name: str) -> str:
@@ -33,7 +34,7 @@ SLOT_PATTERN: Final = "^upgrade_.*_[0-9a-f]{8}$"
 DDL_EVENTS: Final = ("ddl_command_start", "ddl_command_end", "sql_drop", "table_rewrite")
 _IS_SUPERUSER: Final = "(SELECT rolsuper FROM pg_roles WHERE rolname = current_user)"
 
-INSTALL: Final = rf"""
+INSTALL: Final = exempt(rf"""
 CREATE SCHEMA {NAME};
 CREATE FUNCTION {NAME}.write_fence(state bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -161,7 +162,7 @@ BEGIN
         INSERT INTO {NAME}.undo VALUES (format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, grantee));
     END LOOP;
 END $$
-"""
+""")
 """The statements that create the objects in one database, in one transaction. The role must exist.
 
 The trigger functions avoid the word EXECUTE, after which the proxy would check the session's state at every write.

@@ -17,6 +17,7 @@ from holdfast.features.upgrade.comparison import Scan, TableDigest, scan_table
 from holdfast.features.upgrade.objects import NAME, get_slot_name
 from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.owner_login import create_login
 from holdfast.postgres.session import Connection, NoResponseError, format_error
 from holdfast.system.waiting import Wait
@@ -187,7 +188,7 @@ async def check_keyless_tables(session: Session, relations: str) -> Rows:
     for (table,) in await session.fetch(objects.build_keyless_tables(relations)):
         try:
             # Not planned, because the planner evaluates the owner's functions in index expressions.
-            await session.fetch(f"PREPARE probe AS SELECT DISTINCT * FROM ONLY {table}; DEALLOCATE probe")
+            await session.fetch(exempt(f"PREPARE probe AS SELECT DISTINCT * FROM ONLY {table}; DEALLOCATE probe"))
         except PostgresError as error:
             if isinstance(cause := error.__cause__, psycopg.errors.UndefinedFunction):
                 problem = f"table {table} has no key, and PostgreSQL {format_error(cause)}"
@@ -222,7 +223,7 @@ async def read_sequences(session: Session, names: list[str]) -> dict[str, tuple[
     states = {}
     for batch in split_sequences(names):
         query = " UNION ALL ".join(f"SELECT {quote_literal(s)}, last_value, is_called FROM {s}" for s in batch)
-        states.update({name: (value, is_called) for name, value, is_called in await session.fetch(query)})
+        states.update({name: (value, is_called) for name, value, is_called in await session.fetch(exempt(query))})
     return states
 
 

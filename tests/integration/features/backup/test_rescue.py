@@ -26,10 +26,11 @@ from holdfast.features.backup.rescue.source import describe_table
 from holdfast.features.backup.rescue.standby import StoppedStandby, Workspace
 from holdfast.features.backup.rescue.types import EventKind, LoadRequest, RescuedTable, RescueRequest, RescueResult
 from holdfast.postgres.process import find_server_processes
-from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
+from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.system.files import make_directory
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
+from holdfast_lab.sandbox.connection import connect
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab

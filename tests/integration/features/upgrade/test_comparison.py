@@ -11,7 +11,8 @@ import pytest
 
 from holdfast.features.upgrade import objects
 from holdfast.features.upgrade.comparison import Scan, Scanner, TableDigest, compare_tables, scan_table
-from holdfast.postgres.session import Connection, connect
+from holdfast.postgres.session import Connection
+from holdfast_lab.sandbox.connection import connect
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.postgres.lab import Lab
 

@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
-from holdfast.postgres.session import connect
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.sandbox.connection import connect
 from holdfast_lab.sandbox.processes import ProcessHandle
 
 PROBE_TIMEOUT_S = 0.7

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 import psycopg
 
-from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import HOLDFAST, wait_for
 from holdfast_lab.drill.cdc.scenario import wait_for_primary, wait_for_successor
@@ -33,6 +32,7 @@ from holdfast_lab.drill.migration.load import (
 from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.connection import connect
 from holdfast_lab.sandbox.layout import APP_DATABASE
 from holdfast_lab.sandbox.startup import temporary_cluster
 

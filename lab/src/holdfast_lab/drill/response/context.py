@@ -14,12 +14,12 @@ import psycopg
 from holdfast.api.requests import send_request
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.features.monitoring.response.operations import diagnose
-from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.connection import connect
 
 _WRITERS = 4
 _EVENT_TIMEOUT_S = 10

@@ -11,13 +11,13 @@ from typing import Final
 
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes
-from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.cdc.scenario import wait_for_primary
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.drill.response.context import ResponseContext, ResponseResult
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.connection import connect
 from holdfast_lab.sandbox.startup import temporary_cluster
 
 _WRITE: Final = "INSERT INTO writes SELECT %s FROM generate_series(1, 10000)"

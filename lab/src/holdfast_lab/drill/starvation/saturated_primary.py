@@ -14,7 +14,6 @@ import psycopg
 
 from holdfast.core.model.errors import HoldfastError
 from holdfast.features.incident.analysis import build_incidents
-from holdfast.postgres.session import connect
 from holdfast.system.cgroups import list_groups
 from holdfast.system.priority import Subgroup
 from holdfast.system.tasks import cancel_and_wait
@@ -30,6 +29,7 @@ from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.drill.starvation.browser import ConsolePage, find_chromium, open_console
 from holdfast_lab.drill.starvation.busy_processes import read_cpu_share_percent
 from holdfast_lab.drill.starvation.checks import find_console_gaps, find_interventions
+from holdfast_lab.sandbox.connection import connect
 from holdfast_lab.timeouts import DrillTimeouts
 
 BACKENDS: Final = 100

@@ -23,6 +23,7 @@ from holdfast.features.backup.rescue.types import (
     SourceColumn,
 )
 from holdfast.postgres.event_triggers import run_without_event_triggers
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory
 from holdfast.postgres.session import Connection
 
@@ -146,7 +147,7 @@ async def _copy_rows(connection: Connection, request: LoadRequest, data: AsyncIt
     clause = build_copy_clause(request.table.columns, "FROM STDIN", request.subject.encoding)
     cursor = connection.cursor()
     tail = b"\n"
-    async with cursor.copy(f"COPY {table} {clause}".encode()) as copy:
+    async with cursor.copy(exempt(f"COPY {table} {clause}").encode()) as copy:
         async for chunk in data:
             await copy.write(chunk)
             tail = (tail + chunk[-4:])[-4:]

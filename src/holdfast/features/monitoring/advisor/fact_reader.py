@@ -197,7 +197,7 @@ SELECT oid, pg_stat_get_numscans(oid), pg_stat_get_tuples_returned(oid) FROM pg_
 """
 _EXPENSIVE_STATEMENTS_QUERY: Final = f"""
 SELECT concat_ws(':', dbid, userid, queryid), r.rolname, queryid::text, calls
-  FROM {{}}.pg_stat_statements(false) JOIN pg_database d ON d.oid = dbid JOIN pg_roles r ON r.oid = userid
+  FROM {{schema}}.pg_stat_statements(false) JOIN pg_database d ON d.oid = dbid JOIN pg_roles r ON r.oid = userid
  WHERE d.datname = %s AND toplevel AND calls >= 10
    AND (shared_blks_hit + shared_blks_read) * current_setting('block_size')::int >= calls * {TABLE_BYTES_MIN}
  ORDER BY total_exec_time DESC LIMIT {STATEMENTS_MAX}
@@ -305,8 +305,7 @@ class FactReader:
         database = self._database
         async with aclosing(self._new_session(DATABASE)) as session:
             extension = await find_extension(session)
-            query = _EXPENSIVE_STATEMENTS_QUERY.format(extension.schema.replace("%", "%%"))
-            rows = await session.fetch(query, (database,))
+            rows = await extension.fetch(session, _EXPENSIVE_STATEMENTS_QUERY, database)
             texts = await read_texts(session, extension, [r[0] for r in rows], _STATEMENT_LENGTH_MAX) if rows else {}
         proposals = []
         failures = []

@@ -28,7 +28,7 @@ SELECT datid, datname, tup_inserted + tup_updated + tup_deleted, temp_bytes FROM
  WHERE datname IS NOT NULL AND current_setting('track_counts')::bool
 """
 _SPILLS_QUERY: Final = """
-SELECT concat_ws(':', dbid, userid, queryid), temp_blks_written FROM {}.pg_stat_statements(false)
+SELECT concat_ws(':', dbid, userid, queryid), temp_blks_written FROM {schema}.pg_stat_statements(false)
  WHERE toplevel AND temp_blks_written > 0
 """
 
@@ -89,7 +89,8 @@ class UsageHistory:
         spills = samples[-1].spills if samples else {}
         if not samples or _sum_temp_bytes(databases) != _sum_temp_bytes(samples[-1].databases):
             with suppress(PostgresError):  # pg_stat_statements is optional
-                spills = dict(await session.fetch(_SPILLS_QUERY.format((await find_extension(session)).schema)))
+                extension = await find_extension(session)
+                spills = dict(await extension.fetch(session, _SPILLS_QUERY))
         sample = _Sample(self._clock(), databases, spills)
         if not samples or sample.at_s - samples[-1].at_s >= _INTERVAL_S / 2:
             samples.append(sample)

@@ -29,6 +29,7 @@ from holdfast.features.upgrade.session import (
     split_sequences,
 )
 from holdfast.features.upgrade.untrusted_code import FOREIGN_CODE
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.owner_login import create_login
 from holdfast.postgres.session import format_error
 
@@ -74,12 +75,12 @@ class DatabaseCopy:
         script = await self._dump_schema()
         exchange = _EXCHANGE_ROLE_NAMES if rules.RESERVED_NAME in self._state.roles else ""
         async with target.transaction(exchange):
-            await target.fetch(script)
+            await target.fetch(exempt(script))
             await target.fetch(f"RESET ALL; {exchange}")
             # The subscription relies on this result, and this version may resolve a name differently.
             if problem := await target.fetch_value(FOREIGN_CODE):
                 raise PostgresError(f"in {self.source.label}, {problem}: undo that change")
-            await target.fetch(f"{objects.CREATE_STATE}; {objects.CREATE_FENCE}")
+            await target.fetch(exempt(f"{objects.CREATE_STATE}; {objects.CREATE_FENCE}"))
             # In PostgreSQL 15.18 (not 18.6), a new unlogged sequence has a "bad magic number" on a promoted standby.
             unlogged = await target.fetch_column(f"{objects.SEQUENCES} AND relpersistence = 'u'")
             await target.fetch("; ".join(f"ALTER SEQUENCE {name} SET LOGGED" for name in unlogged))
@@ -148,7 +149,7 @@ class DatabaseCopy:
             await self.source.run_ddl(f"ALTER PUBLICATION {publication} DROP TABLE ONLY {table}")
         await self.target.fetch(refresh)
         for table in pending:
-            await self.target.fetch(f"DELETE FROM ONLY {table}")  # a foreign key would prevent TRUNCATE
+            await self.target.fetch(exempt(f"DELETE FROM ONLY {table}"))  # a foreign key would prevent TRUNCATE
             await self.source.publish(publication, table)
         await self.target.fetch(refresh)
         await self._update_record(stranded=[])
@@ -172,10 +173,10 @@ class DatabaseCopy:
         reader = (await self.source.connect()).cursor()
         writer = (await self.target.connect()).cursor()
         for table, columns in await self.target.fetch(objects.UNLOGGED_TABLES):
-            await self.target.fetch(f"DELETE FROM ONLY {table}")
+            await self.target.fetch(exempt(f"DELETE FROM ONLY {table}"))
             async with (
-                reader.copy(f"COPY {table} {columns} TO STDOUT (ENCODING 'SQL_ASCII')".encode()) as rows,
-                writer.copy(f"COPY {table} {columns} FROM STDIN (ENCODING 'SQL_ASCII')".encode()) as copy,
+                reader.copy(exempt(f"COPY {table} {columns} TO STDOUT (ENCODING 'SQL_ASCII')").encode()) as rows,
+                writer.copy(exempt(f"COPY {table} {columns} FROM STDIN (ENCODING 'SQL_ASCII')").encode()) as copy,
             ):
                 async for row in rows:
                     await copy.write(row)
@@ -200,7 +201,7 @@ class DatabaseCopy:
         """Refresh each materialized view in its owner's login, after those that it reads, even through a function."""
         views = await self.source.fetch(objects.MATERIALIZED_VIEWS)
         for name, _, _ in views:
-            await self.target.fetch(f"REFRESH MATERIALIZED VIEW {name} WITH NO DATA")
+            await self.target.fetch(exempt(f"REFRESH MATERIALIZED VIEW {name} WITH NO DATA"))
         pending = [(name, rules.map_name(owner)) for name, owner, is_populated in views if is_populated]
         while pending:
             postponed = [(name, owner) for name, owner in pending if not await self._refresh(name, owner, settings)]

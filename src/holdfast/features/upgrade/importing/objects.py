@@ -73,13 +73,15 @@ HAS_OBJECTS: Final = f"""
 SELECT EXISTS (SELECT FROM {RELATIONS}) OR EXISTS (SELECT FROM {_FUNCTIONS})
     OR EXISTS (SELECT FROM pg_largeobject_metadata)
 """
-EXTENSION_TABLES: Final = """
-SELECT extname, relation::regclass::text, condition, row_security_active(relation)
+EXTENSION_TABLES: Final = r"""
+SELECT extname, relation::regclass::text, relation, ARRAY[nspname, relname]::text[],
+       coalesce(nullif(regexp_replace(condition, '^\s*(where\M)?', '', 'i'), ''), 'true'), row_security_active(relation)
        OR NOT (has_table_privilege(relation, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE'))
-  FROM pg_extension, unnest(extconfig, extcondition) AS config (relation, condition), pg_class c
- WHERE c.oid = relation AND relkind <> 'S'
+       OR NOT pg_has_role(relowner, current_user, 'MEMBER')
+  FROM pg_extension, unnest(extconfig, extcondition) AS config (relation, condition), pg_class c, pg_namespace n
+ WHERE c.oid = relation AND n.oid = relnamespace AND relkind <> 'S'
 """
-"""The tables in which extensions keep users' rows, the clause that selects those, and whether any can be hidden."""
+"""The tables in which extensions keep users' rows, the condition for those, and whether they cannot be read safely."""
 HAS_MONEY: Final = """
 SELECT 1 FROM pg_attribute WHERE atttypid = ANY ('{money, _money}'::regtype[])
 UNION SELECT 1 FROM pg_type WHERE typbasetype = ANY ('{money, _money}'::regtype[])

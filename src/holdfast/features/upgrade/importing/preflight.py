@@ -95,11 +95,11 @@ async def survey_databases(
 
 async def check_extension_tables(state: ImportState, session: SourceSession, check: ImportCheck) -> None:
     """Refuse users' rows in tables of extensions. They can be commands for a superuser, as the jobs of pg_cron are."""
-    for extension, table, condition, is_hidden in await session.fetch(objects.EXTENSION_TABLES):
+    for extension, table, oid, name_parts, condition, is_hidden in await session.fetch(objects.EXTENSION_TABLES):
         name = f"{session.database}.{table}"
         if name in state.excluded:
             check.notices.append(_describe_exclusion(name))
-        elif is_hidden or await session.fetch_value(f"SELECT EXISTS (SELECT FROM {table} {condition})"):
+        elif is_hidden or await session.has_rows(oid, tuple(name_parts), condition):
             fix = f"give --exclude {name}, and add them after the cutover"
             check.refusals.append(Refusal(f"the rows in table {name} of extension {extension} cannot be carried", fix))
 

@@ -21,6 +21,8 @@ from holdfast.features.upgrade.objects import CATALOGS, build_catalog_version, b
 from holdfast.features.upgrade.session import Session
 from holdfast.features.upgrade.timeouts import ImportTimeouts
 from holdfast.features.upgrade.untrusted_code import FOREIGN_CODE
+from holdfast.postgres.exemption import exempt
+from holdfast.postgres.owner_login import read_table
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.schema_dump import DefinitionsChangedError, dump_unchanged
 from holdfast.postgres.session import DATABASE, Connection, connect
@@ -77,7 +79,7 @@ async def read_defaults(session: Session, *names: str) -> dict[str, str]:
     with session.translate_errors():
         async with await connect(session.dsn, dict.fromkeys(names, SERVER_DEFAULT)) as connection:
             query = "SELECT name, pg_catalog.current_setting(name) FROM pg_catalog.unnest(%s::pg_catalog.text[]) name"
-            return dict(await (await connection.execute(query, [list(names)])).fetchall())
+            return dict(await (await connection.execute(exempt(query).encode(), [list(names)])).fetchall())
 
 
 class SourceSession(Session):
@@ -99,7 +101,7 @@ class SourceSession(Session):
 
     async def run_ddl(self, statement: str) -> None:
         """Run a statement with the usual search path, on which the source's event triggers may rely."""
-        await self.fetch(f'SET search_path = "$user", public; {statement}; RESET search_path')
+        await self.fetch(exempt(f'SET search_path = "$user", public; {statement}; RESET search_path'))
 
     async def publish(self, publication: str, table: str) -> None:
         """Add a table, unless its UPDATE statements would then fail. The lock blocks neither readers nor writers."""
@@ -136,6 +138,10 @@ class SourceSession(Session):
         catalogs = await self.fetch_column(f"{CATALOGS} AND {condition}")
         rows = await self.fetch(" UNION ALL ".join(map(build_catalog_version, catalogs)))
         return {catalog: version for catalog, *version in rows}
+
+    async def has_rows(self, oid: int, name_parts: tuple[str, str], condition: str) -> bool:
+        with self.translate_errors():
+            return await read_table(await self.connect(), oid, name_parts, "count(*)", condition) != [(0,)]
 
     async def scan_tables(self, only: list[str] | None, scan: Scan) -> dict[str, TableDigest]:
         connection = await self.connect()

@@ -18,10 +18,10 @@ from holdfast.features.upgrade.importing.operations import ImportCutoverOptions,
 from holdfast.features.upgrade.importing.queries import Importer
 from holdfast.features.upgrade.importing.types import ImportLogin
 from holdfast.features.upgrade.timeouts import ImportTimeouts
-from holdfast.postgres.session import connect
 from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.hosts.probes import fetch
 from holdfast_lab.drill.importing.source import DATABASE, PROVIDER, ManagedServer, read_contents, run_managed_server
+from holdfast_lab.sandbox.connection import connect
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.postgres.lab import Lab
 

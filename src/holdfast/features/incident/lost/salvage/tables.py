@@ -15,6 +15,7 @@ from holdfast.core.model.quoting import format_name, quote_identifier
 from holdfast.features.incident.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.features.incident.lost.salvage.spool import Image
 from holdfast.features.incident.lost.types import RowValues, TableDefinition
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.isolated_server import Connection
 from holdfast.postgres.session import format_error
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, TupleLocation
@@ -176,7 +177,7 @@ class TupleReader:
         values = ", ".join(["ctid", "xmin", *(quote_identifier(column) for column, _ in table.columns)])
         for condition in _build_conditions(locations):
             statement = f"COPY (SELECT {values} FROM ONLY {name} WHERE {condition}) TO STDOUT"
-            async with session.cursor().copy(statement.encode()) as lines:
+            async with session.cursor().copy(exempt(statement).encode()) as lines:
                 while data := bytes(await lines.read()):
                     ctid, xmin = data.split(b"\t", 2)[:2]
                     block, offset = ctid[1:-1].split(b",")

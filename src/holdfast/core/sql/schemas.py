@@ -1,0 +1,90 @@
+"""The schemas that a statement names, and the rule that confines a superuser's statements to ``pg_catalog``.
+
+With `SAFE_SEARCH_PATH`, only a qualified name can reach an object that a user has created or can exchange.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Final
+
+from holdfast.core.sql.lexer import Reading, SpanKind, Statement, scan, split_standard, unquote
+
+_NAME: Final = rb'(?:"[^"]*+"|[a-z_\x80-\xff][\w$\x80-\xff]*+)'
+_DOTTED_NAME: Final = re.compile(
+    rb"(?:\b(?:distinct|epoch)\s++from\b\s*+"
+    rb"|(?P<object_follows>::|\boperator\s*+\(|\b(?:analyze|copy|from|into|join|table|update)\b(?:\s++only\b)?)\s*+)?"
+    rb"(?P<first>%b)(?P<rest>(?:\s*+\.\s*+(?P<last>%b)?)*)(?=\s*+(?P<next>.?))" % (_NAME, _NAME)
+)
+_IMPLICIT_ALIASES: Final = frozenset({"excluded"})
+
+_FIXED_SCHEMA: Final = re.compile(r"pg_catalog|pg_temp|holdfast(_upgrade|_import)?")
+"""Holdfast uses each of its own schemas only after it has seen that a superuser owns it."""
+EXEMPTION: Final = "/* holdfast: exempt */ "
+"""The beginning of a text to which the rule does not apply. Only `holdfast.postgres.exemption` adds it."""
+_NAMING_ONLY: Final = re.compile(
+    rb"\s*+(?:grant|revoke|drop|lock|comment"
+    rb"|(?:create|alter)\s++(?:or\s++replace\s++)?(?:database|event|function|publication|role|sequence|trigger)"
+    rb"|alter\s++table\s++(?:only\s++)?%b(?:\s*+\.%b)?\s++"
+    rb"(?:enable|disable|drop\s++constraint|owner\s++to)(?=[^,]*+\Z))\b" % (_NAME, _NAME)
+)
+"""Statements that name objects, but evaluate nothing."""
+_INDIRECT: Final = re.compile(
+    rb"\bexecute\b(?!\s++(?:on|function)\b)"
+    rb"|\bset\s++(?:local\s++|session\s++)?\"?(?:search_path\b(?! = pg_catalog, pg_temp as\b)|schema\s++')"
+    rb"|\b(?:\w+_to_xml\w*|ts_stat|ts_rewrite)\s*+\("
+)
+"""Ways to run a text that cannot be seen here, or to change the meaning of later ones."""
+
+
+def list_schemas(sql: bytes) -> set[str]:
+    """Return the qualifiers in a UTF-8 text, except those that can only be the alias or name of one of its tables."""
+    schemas = set()
+    qualifiers = set()
+    aliases = set(_IMPLICIT_ALIASES)
+    for match in _DOTTED_NAME.finditer(Reading(sql).code):
+        name = _read_name(sql, *match.span("first"))
+        if not match["rest"]:
+            aliases.add(name)
+            continue
+        if match["last"]:
+            aliases.add(_read_name(sql, *match.span("last")))
+        if match["object_follows"] or match["next"] in (b"(", b"'") or match["rest"].count(b".") > 1:
+            schemas.add(name)
+        else:
+            qualifiers.add(name)
+    return schemas | (qualifiers - aliases)
+
+
+def _read_name(sql: bytes, start: int, end: int) -> str:
+    text = sql[start : end + len(b"U&")]  # `Reading.code` omits this prefix
+    span = next(scan(text), None)
+    is_quoted = span is not None and span.start == 0
+    name = unquote(text, span) if span and is_quoted else sql[start:end].lower()
+    return name.decode(errors="replace")
+
+
+@lru_cache(maxsize=64)
+def find_foreign_code(sql: bytes, has_safe_path: bool = True) -> str | None:
+    """Return why a superuser's statements could run code from outside ``pg_catalog``, or None if they cannot."""
+    if sql.startswith(EXEMPTION.encode()):
+        return None
+    if not has_safe_path:
+        return "the session has another search path"
+    for statement in split_standard(sql):
+        if _NAMING_ONLY.match(statement.code):
+            continue
+        text = _read_block(statement) if statement.head[0] == b"do" else statement.sql
+        code = Reading(text).code
+        if _INDIRECT.search(code) or (b"set_config" in code and b"search_path" in text.lower()):
+            return "it runs dynamic SQL or changes the search path"
+        for schema in list_schemas(text):
+            if not _FIXED_SCHEMA.fullmatch(schema):
+                return f"it uses schema {schema!r}"
+    return None
+
+
+def _read_block(statement: Statement) -> bytes:
+    spans = (span for span in scan(statement.sql) if span.kind is not SpanKind.COMMENT)
+    return b" ".join(unquote(statement.sql, span) for span in spans)

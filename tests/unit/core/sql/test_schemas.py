@@ -1,0 +1,71 @@
+"""The schemas that a text names, and the statements that a superuser's session may run."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.core.sql.schemas import find_foreign_code, list_schemas
+from holdfast.postgres.exemption import exempt
+
+
+@pytest.mark.parametrize(
+    ("sql", "schemas"),
+    [
+        ('SELECT "t"."id", u.*, 1.5 FROM "t" JOIN users AS u ON u.a IS DISTINCT FROM t.b', set()),
+        ("SELECT extract(epoch FROM t.at), 'a.b()' FROM t -- c.d()", set()),
+        ("INSERT INTO t VALUES (1) ON CONFLICT (a) DO UPDATE SET a = excluded.a", set()),
+        ('SELECT orders.id FROM "The ""Shop""".orders', {'The "Shop"'}),
+        ("SELECT sales FROM ONLY Sales.t", {"sales"}),
+        ("SELECT t.f(1) FROM t", {"t"}),
+        ("SELECT * FROM a, b.c", {"b"}),
+        ('SELECT U&"\\0061" /* */ . f ()', {"a"}),
+    ],
+)
+def test_qualifier_is_a_schema_unless_it_can_only_be_an_alias(sql: str, schemas: set[str]) -> None:
+    assert list_schemas(sql.encode()) == schemas
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT tools.f(1)",
+        "SELECT tools.f(1) FROM pg_class AS tools",
+        'SELECT 1; SELECT * FROM "tools" . "f" (1)',
+        "SELECT 1 OPERATOR(tools.+) 1",
+        "SELECT '1'::tools.checked",
+        "SELECT CAST('1' AS tools.checked)",
+        "SELECT tools.checked '1'",
+        "TABLE public.pg_stat_statements",
+        "CALL tools.p()",
+        "COPY (SELECT * FROM tools.t) TO STDOUT",
+        "REFRESH MATERIALIZED VIEW tools.v",
+        "ALTER TABLE tools.t VALIDATE CONSTRAINT c",
+        'ALTER TABLE tools."enable trigger" OWNER TO a, ADD CHECK (f())',
+        "CREATE INDEX ON tools.t (a)",
+        "DO $$ BEGIN PERFORM tools.f(); END $$",
+        "DO LANGUAGE plpgsql 'BEGIN EXECUTE ''SELECT 1''; END'",
+        "SELECT query_to_xml('SELECT 1', true, true, '')",
+        "SET LOCAL search_path = tools",
+        "SET SCHEMA 'tools'",
+        "SELECT set_config('search_path', 'tools', false)",
+    ],
+)
+def test_statement_that_can_reach_users_code_needs_an_exemption(sql: str) -> None:
+    assert find_foreign_code(sql.encode()) is not None
+    assert find_foreign_code(exempt(sql).encode()) is None
+    assert find_foreign_code(f"SELECT 1; {exempt(sql)}".encode()) is not None
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT c.oid, pg_catalog.count(*) FROM pg_class c WHERE relname = %(name)s::pg_catalog.name GROUP BY 1",
+        "SELECT to_regclass('tools.t')",
+        "GRANT SELECT ON tools.t TO reader; LOCK tools.t; DROP FUNCTION tools.f(int)",
+        "DO $$ BEGIN GRANT EXECUTE ON FUNCTION pg_ls_dir(text) TO reader; END $$",
+        'ALTER TABLE U&"a\\000a".U&"b, c" DROP CONSTRAINT d CASCADE',
+        "SELECT id FROM holdfast.heartbeat",
+    ],
+)
+def test_catalog_query_and_statement_that_evaluates_nothing_are_allowed(sql: str) -> None:
+    assert find_foreign_code(sql.encode()) is None
