@@ -1,22 +1,28 @@
 """EXPLAIN of a client's statement, with no more privileges than the client has.
 
-Planning may call functions written by the client, so the statement is only sent through an owner login. The transaction
-is read-only, has short timeouts, and is rolled back.
+Planning may call functions, so the statement is only sent through an owner login. The transaction is read-only, has
+short timeouts, and is rolled back.
+
+The search path of the client's session is unknown, and names may have changed since it ran. The statement therefore
+sees only schemas that no other role can change, and those that the client's role has put in its own ``search_path``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 import psycopg
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.quoting import quote_literal
+from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal
 from holdfast.core.sql.lexer import split_standard
+from holdfast.core.sql.schemas import list_schemas
 from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.inventory import Fetch, bind_fetch
 from holdfast.postgres.owner_login import NO_LOGIN_TRIGGERS, create_login
 from holdfast.postgres.session import Connection, format_error, is_rejection
 
@@ -47,7 +53,7 @@ _LIMITS: Final[Mapping[str, str]] = {
     "plan_cache_mode": "force_generic_plan",
     "default_transaction_read_only": "on",
 }
-# Every name is qualified, because the database's owner or a third role's code may choose the search path.
+# Every name is qualified, because a third role's code may change the search path.
 _PARAMETERS_QUERY = "SELECT pg_catalog.cardinality(parameter_types) FROM pg_catalog.pg_prepared_statements"
 _EXPLAIN_SQL = """
 DO $$ DECLARE plan pg_catalog.text; BEGIN
@@ -57,20 +63,37 @@ END $$
 """
 """The server truncates the plan, whose size the client can choose."""
 _PLAN_LENGTH_MAX: Final = 1_000_000
-_CLIENT_CONTEXT_QUERY = """
-SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'),
-       coalesce(
-           (SELECT substr(setting, 13)
-              FROM pg_db_role_setting s, unnest(s.setconfig) AS setting
-              LEFT JOIN pg_roles r ON r.rolname = %s::text
-             WHERE setting LIKE 'search\\_path=%%' AND s.setrole IN (0, r.oid)
-               AND s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
-             ORDER BY s.setrole = 0, s.setdatabase = 0 LIMIT 1),
-           (SELECT setting FROM pg_file_settings WHERE name = 'search_path' AND applied),
-           '"$user", public'),
-       (SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'hypopg')
+_TEXT_LIMIT_QUERY: Final = "SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'"
+_HYPOPG_QUERY: Final = "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'hypopg'"
+_SEARCH_PATH_QUERY: Final = """
+SELECT left(setting, 10000), s.setrole <> 0
+  FROM pg_db_role_setting s, unnest(s.setconfig) AS entry, substr(entry, 13) AS setting, pg_roles r, pg_database d
+ WHERE starts_with(entry, 'search_path=') AND r.rolname = %s::text AND d.datname = current_database()
+   AND s.setdatabase IN (0, d.oid) AND (s.setrole = r.oid OR s.setrole = 0 AND pg_has_role(d.datdba, r.oid, 'MEMBER'))
+ ORDER BY s.setrole = 0, s.setdatabase = 0 LIMIT 1
 """
+"""A role's default, and whether it is its own. The database's counts only if its owner is a member."""
+_SERVER_PATH_QUERY: Final = """
+SELECT coalesce((SELECT setting FROM pg_file_settings WHERE name = 'search_path' AND applied), '"$user", public'), false
+"""
+_SCHEMAS_QUERY: Final = """
+SELECT nspname, NOT EXISTS (
+           SELECT FROM (SELECT nspowner
+                        UNION SELECT grantee FROM aclexplode(nspacl) WHERE privilege_type = 'CREATE'
+                        UNION SELECT relowner FROM pg_class WHERE relnamespace = n.oid
+                        UNION SELECT proowner FROM pg_proc WHERE pronamespace = n.oid
+                        UNION SELECT typowner FROM pg_type WHERE typnamespace = n.oid
+                        UNION SELECT oprowner FROM pg_operator WHERE oprnamespace = n.oid) AS writers (role)
+            WHERE CASE role WHEN 0 THEN true
+                  WHEN 'pg_database_owner'::regrole THEN NOT pg_has_role(d.datdba, %(user)s::name, 'MEMBER')
+                  ELSE NOT pg_has_role(role, %(user)s::name, 'MEMBER') END)
+  FROM pg_namespace n, pg_database d WHERE nspname = ANY (%(names)s::text[]) AND d.datname = current_database()
+"""
+"""Whether each schema, and all in it, can be changed only by roles that already have the privileges of a role."""
+_PATH_ENTRY: Final = re.compile(r'"((?:[^"]|"")*+)"|([^\s,]+)')
 
+_UNDEFINED_STATES: Final = ("42P01", "42883", "42704")
+"""An undefined table, function or other object."""
 _READ_KEYWORDS: Final = frozenset(("select", "with", "values", "table", ""))
 _WRITE_KEYWORDS: Final = frozenset(("insert", "update", "delete"))
 
@@ -115,27 +138,62 @@ async def make_plan(
     limits = {**_LIMITS, **(settings or {})}
     try:
         async with asyncio.timeout(PLANNING_TIMEOUT_MS / 1000):  # a function can ignore statement_timeout
+            # While this session is open, no other database can take the name.
             async with await connect_admin(dsn, limits, close_on_cancel=True) as admin:
-                cursor = await admin.execute(_CLIENT_CONTEXT_QUERY, (len(text.encode(errors="replace")), user))
-                ((fits, search_path, hypopg_schema),) = await cursor.fetchall()
-            if not (is_complete or fits):
-                raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
-            if index is not None:
-                if hypopg_schema is None:
-                    raise PlanUnavailableError("extension hypopg is not installed")
-                statements.insert(
-                    0, f"SELECT {hypopg_schema}.hypopg_create_index({quote_literal(index)}::pg_catalog.text)"
-                )
-            async with create_login(dsn, user, {**_NO_LOGGING_SETTINGS, **NO_LOGIN_TRIGGERS}) as login:
-                return await _explain(await login.connect(dsn, {**limits, "search_path": search_path}), statements)
+                fetch = bind_fetch(admin)
+                ((length_max,),) = await fetch(_TEXT_LIMIT_QUERY)
+                if not is_complete and len(text.encode(errors="replace")) >= length_max:
+                    raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
+                if index is not None:
+                    statements.insert(0, await _build_simulation(fetch, index))
+                search_path, refusal = await _choose_search_path(admin, user, "; ".join(statements))
+                async with create_login(dsn, user, {**_NO_LOGGING_SETTINGS, **NO_LOGIN_TRIGGERS}) as login:
+                    session = await login.connect(dsn, {**limits, "search_path": search_path})
+                    return await _explain(session, statements, refusal)
     except PlanUnavailableError:
         raise
     except (PostgresError, psycopg.Error, TimeoutError) as error:
         raise PlanUnavailableError(f"not planned: {str(error).strip() or 'timeout'}") from error
 
 
-async def _explain(session: Connection, statements: list[str]) -> Mapping[str, Any]:
-    """Run ``statements``, return the plan of the one that they prepare, and close the session without a commit."""
+async def _build_simulation(fetch: Fetch, index: str) -> str:
+    for (schema,) in await fetch(_HYPOPG_QUERY):
+        return f"SELECT {schema}.hypopg_create_index({quote_literal(index)}::pg_catalog.text)"
+    raise PlanUnavailableError("extension hypopg is not installed")
+
+
+async def _choose_search_path(admin: Connection, user: str, text: str) -> tuple[str, str | None]:
+    """Return a search path for ``user``, and the reason if it lacks a schema of the role's default.
+
+    Raises `PlanUnavailableError` if ``text`` names a schema that the role must not use.
+    """
+    row = await (await admin.execute(_SEARCH_PATH_QUERY, (user,))).fetchone()
+    ((setting, is_own),) = [row] if row else await (await admin.execute(_SERVER_PATH_QUERY)).fetchall()
+    entries = [quoted.replace('""', '"') or word.lower() for quoted, word in _PATH_ENTRY.findall(setting)]
+    path = [user if entry == "$user" else entry for entry in entries]
+    named = list_schemas(text.encode(errors="replace"))
+    cursor = await admin.execute(_SCHEMAS_QUERY, {"user": user, "names": [*path, *named]})
+    is_protected = dict(await cursor.fetchall())
+    usable = {name for name in is_protected if is_protected[name]} | set(path if is_own else ())
+    for name in named - usable:
+        raise PlanUnavailableError(_describe_refusal(user, name))
+    refusals = (_describe_refusal(user, name) for name in path if name in is_protected and name not in usable)
+    kept = ['"' + name.replace('"', '""') + '"' for name in path if name in usable]
+    return ",".join(kept) or "pg_catalog", next(refusals, None)
+
+
+def _describe_refusal(user: str, schema: str) -> str:
+    return (
+        f"not planned: another role could put its code into schema {format_name(schema)}. If role "
+        f"{format_name(user)} trusts that role, list the schema in ALTER ROLE {quote_identifier(user)} SET search_path"
+    )
+
+
+async def _explain(session: Connection, statements: list[str], refusal: str | None) -> Mapping[str, Any]:
+    """Run ``statements``, return the plan of the one that they prepare, and close the session without a commit.
+
+    ``refusal`` explains a name that is not found.
+    """
     try:
         for statement in ("BEGIN", *statements):
             await session.execute(statement.encode(), binary=True)  # this protocol accepts only a single statement
@@ -144,6 +202,8 @@ async def _explain(session: Connection, statements: list[str]) -> Mapping[str, A
         await session.execute(_EXPLAIN_SQL.format(arguments=arguments, length=_PLAN_LENGTH_MAX).encode())
         ((explained,),) = await (await session.execute("SHOW holdfast.plan")).fetchall()
     except psycopg.Error as error:
+        if refusal and error.sqlstate in _UNDEFINED_STATES:
+            raise PlanUnavailableError(refusal) from None
         # The server's message may quote the statement.
         failure = PlanUnavailableError(f"could not plan the statement (SQLSTATE {error.sqlstate})")
         failure.server_message = format_error(error) if is_rejection(error) else None

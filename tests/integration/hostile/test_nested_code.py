@@ -46,7 +46,8 @@ async def test_advisor_uses_no_operator_from_a_search_path_that_a_third_role_has
             AS $$ BEGIN ASSERT current_user = 'tenant'; RETURN true; END $$;
         CREATE OPERATOR tenant.<= (FUNCTION = tenant.compare, LEFTARG = int, RIGHTARG = int)"""
     await run(lab, build_trap("SET search_path = tenant, pg_catalog") + operator)
-    assert await make_plan(dsn, "pg_read_all_data", "TABLE tenant.t")
+    await run(lab, "CREATE ROLE reader IN ROLE pg_read_all_data; ALTER ROLE reader SET search_path = tenant")
+    assert await make_plan(dsn, "reader", "TABLE tenant.t")
 
 
 async def test_reconcile_refuses_a_table_whose_child_has_a_less_privileged_owner(lab: Lab, dsn: str) -> None:
