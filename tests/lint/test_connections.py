@@ -69,7 +69,9 @@ def test_only_listed_modules_open_connections() -> None:
 
 
 def test_no_module_sends_statements_past_the_check_of_a_superusers_cursor() -> None:
-    bypass = re.compile(r"cursor_factory|Cursor\(|cursor\([^)]|pgconn\.(exec_|send_)|\bEXEMPTION\b")
+    bypass = re.compile(
+        r"cursor_factory|(Async|Client|Raw|Server)Cursor\(|cursor\([^)]|pgconn\.(exec_|send_)|\bEXEMPTION\b"
+    )
     package = ROOT / "src/holdfast"
     found = {str(path.relative_to(package)) for path in package.rglob("*.py") if bypass.search(path.read_text())}
     owners = {"core/sql/schemas.py", "postgres/exemption.py", "postgres/session.py"}

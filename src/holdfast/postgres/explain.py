@@ -90,7 +90,7 @@ SELECT nspname, NOT EXISTS (
   FROM pg_namespace n, pg_database d WHERE nspname = ANY (%(names)s::text[]) AND d.datname = current_database()
 """
 """Whether each schema, and all in it, can be changed only by roles that already have the privileges of a role."""
-_PATH_ENTRY: Final = re.compile(r'"((?:[^"]|"")*+)"|([^\s,]+)')
+_PATH_ENTRY: Final = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)')
 
 _UNDEFINED_STATES: Final = ("42P01", "42883", "42704")
 """An undefined table, function or other object."""

@@ -13,7 +13,7 @@ from holdfast.core.sql.lexer import Reading, SpanKind, Statement, scan, split_st
 
 _NAME: Final = rb'(?:"[^"]*+"|[a-z_\x80-\xff][\w$\x80-\xff]*+)'
 _DOTTED_NAME: Final = re.compile(
-    rb"(?:\b(?:distinct|epoch)\s++from\b\s*+"
+    rb"(?:\b(?:distinct|epoch)\s++from\b\s*+|(?P<parameter_follows>\b(?:show|reset|set(?:\s++local)?)\s++)"
     rb"|(?P<object_follows>::|\boperator\s*+\(|\b(?:analyze|copy|from|into|join|table|update)\b(?:\s++only\b)?)\s*+)?"
     rb"(?P<first>%b)(?P<rest>(?:\s*+\.\s*+(?P<last>%b)?)*)(?=\s*+(?P<next>.?))" % (_NAME, _NAME)
 )
@@ -22,7 +22,7 @@ _IMPLICIT_ALIASES: Final = frozenset({"excluded"})
 _FIXED_SCHEMA: Final = re.compile(r"pg_catalog|pg_temp|holdfast(_upgrade|_import)?")
 """Holdfast uses each of its own schemas only after it has seen that a superuser owns it."""
 EXEMPTION: Final = "/* holdfast: exempt */ "
-"""The beginning of a text to which the rule does not apply. Only `holdfast.postgres.exemption` adds it."""
+"""At the start of a statement, it exempts the rest of the text. Only `holdfast.postgres.exemption` adds it."""
 _NAMING_ONLY: Final = re.compile(
     rb"\s*+(?:grant|revoke|drop|lock|comment"
     rb"|(?:create|alter)\s++(?:or\s++replace\s++)?(?:database|event|function|publication|role|sequence|trigger)"
@@ -36,6 +36,7 @@ _INDIRECT: Final = re.compile(
     rb"|\b(?:\w+_to_xml\w*|ts_stat|ts_rewrite)\s*+\("
 )
 """Ways to run a text that cannot be seen here, or to change the meaning of later ones."""
+_PATH_CHANGE: Final = re.compile(rb"set_config\W++search_path", re.IGNORECASE)
 
 
 def list_schemas(sql: bytes) -> set[str]:
@@ -47,6 +48,8 @@ def list_schemas(sql: bytes) -> set[str]:
         name = _read_name(sql, *match.span("first"))
         if not match["rest"]:
             aliases.add(name)
+            continue
+        if match["parameter_follows"]:
             continue
         if match["last"]:
             aliases.add(_read_name(sql, *match.span("last")))
@@ -68,16 +71,16 @@ def _read_name(sql: bytes, start: int, end: int) -> str:
 @lru_cache(maxsize=64)
 def find_foreign_code(sql: bytes, has_safe_path: bool = True) -> str | None:
     """Return why a superuser's statements could run code from outside ``pg_catalog``, or None if they cannot."""
-    if sql.startswith(EXEMPTION.encode()):
-        return None
-    if not has_safe_path:
-        return "the session has another search path"
     for statement in split_standard(sql):
+        if statement.sql.lstrip().startswith(EXEMPTION.encode()):
+            break
+        if not has_safe_path:
+            return "the session has another search path"
         if _NAMING_ONLY.match(statement.code):
             continue
         text = _read_block(statement) if statement.head[0] == b"do" else statement.sql
         code = Reading(text).code
-        if _INDIRECT.search(code) or (b"set_config" in code and b"search_path" in text.lower()):
+        if _INDIRECT.search(code) or _PATH_CHANGE.search(text):
             return "it runs dynamic SQL or changes the search path"
         for schema in list_schemas(text):
             if not _FIXED_SCHEMA.fullmatch(schema):

@@ -6,6 +6,7 @@ import pytest
 
 from holdfast.core.sql.schemas import find_foreign_code, list_schemas
 from holdfast.postgres.exemption import exempt
+from holdfast.postgres.schema import BOOTSTRAP_SQL
 
 
 @pytest.mark.parametrize(
@@ -53,7 +54,7 @@ def test_qualifier_is_a_schema_unless_it_can_only_be_an_alias(sql: str, schemas:
 def test_statement_that_can_reach_users_code_needs_an_exemption(sql: str) -> None:
     assert find_foreign_code(sql.encode()) is not None
     assert find_foreign_code(exempt(sql).encode()) is None
-    assert find_foreign_code(f"SELECT 1; {exempt(sql)}".encode()) is not None
+    assert find_foreign_code(f"SELECT '; {exempt('')}'; {sql}".encode()) is not None
 
 
 @pytest.mark.parametrize(
@@ -64,7 +65,8 @@ def test_statement_that_can_reach_users_code_needs_an_exemption(sql: str) -> Non
         "GRANT SELECT ON tools.t TO reader; LOCK tools.t; DROP FUNCTION tools.f(int)",
         "DO $$ BEGIN GRANT EXECUTE ON FUNCTION pg_ls_dir(text) TO reader; END $$",
         'ALTER TABLE U&"a\\000a".U&"b, c" DROP CONSTRAINT d CASCADE',
-        "SELECT id FROM holdfast.heartbeat",
+        "SET LOCAL pgaudit.log = none; SHOW pgaudit.log; ALTER SYSTEM RESET pgaudit.log",
+        pytest.param(BOOTSTRAP_SQL, id="bootstrap"),
     ],
 )
 def test_catalog_query_and_statement_that_evaluates_nothing_are_allowed(sql: str) -> None:

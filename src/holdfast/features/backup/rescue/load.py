@@ -133,7 +133,7 @@ async def _create_copy(
     definitions = ", ".join(c.build_definition(c.base_type) for c in columns)
     kind = "UNLOGGED TABLE" if is_unlogged else "TABLE"
     create = f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE {kind} {table} ({definitions}) USING heap"
-    await run_without_event_triggers(bind_fetch(connection), create)
+    await run_without_event_triggers(bind_fetch(connection), exempt(create))
     cursor = await connection.execute(_GRANTEES_QUERY.format(table=quote_regclass(*parts)).encode())
     statements = [f"REVOKE ALL ON {table} FROM {grantee}" for (grantee,) in await cursor.fetchall()]  # default ones
     statements += [f"ALTER TABLE {table} OWNER TO {role}", f"GRANT USAGE ON SCHEMA {schema} TO {role}"]

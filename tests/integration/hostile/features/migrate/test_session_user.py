@@ -14,6 +14,7 @@ from holdfast.features.backup.rescue.types import LoadRequest, RescueRequest
 from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast_lab.sandbox.connection import remove_check
 from tests.integration.hostile.test_session_user_in_changes import PLANNED, create_shop, read_final_log
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.lab import Lab
@@ -60,7 +61,7 @@ async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pyte
             past = await found.find(None)
             load = LoadRequest("shop", subject, past.event.kind, past.table, "rescued", False)
             await found.export(past, lambda rows: load_table(primary, load, rows))
-        assert await (await primary.execute("SELECT twice FROM rescued.items")).fetchall() == [(2,)]
+        assert await (await remove_check(primary).execute("SELECT twice FROM rescued.items")).fetchall() == [(2,)]
 
     log = "".join(logs) + await read_final_log(lab)
     assert list_kinds(log, as_superuser=True) == set()
