@@ -40,6 +40,7 @@ REPLAY_DRILL = "transaction-replay"
 APPLICATIONS_DRILL = "applications"
 ISOLATION_DRILL = "isolation"
 MIGRATION_DRILL = "online-migration"
+HOSTILE_DRILL = "hostile-tenant"
 PEAK_HOUR_DRILL = "peak-hour"
 HISTORY_FILE = "history.jsonl"
 
@@ -63,6 +64,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.canary import CANARY
     from holdfast_lab.drill.cdc.scenario import CDC_FAILOVER
     from holdfast_lab.drill.game_day import GAME_DAY
+    from holdfast_lab.drill.hostile.scenario import HOSTILE_TENANT
     from holdfast_lab.drill.importing.scenario import IMPORT
     from holdfast_lab.drill.in_place_upgrade import IN_PLACE_UPGRADE
     from holdfast_lab.drill.latent.scenario import LATENT_FAULTS
@@ -92,6 +94,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         CPU_STARVATION,
         SATURATED_PRIMARY,
         GAME_DAY,
+        HOSTILE_TENANT,
         LATENT_FAULTS,
         MAJORITY_LOSS,
         CANARY,
@@ -180,7 +183,7 @@ def list_drills(as_json: bool) -> None:
     "--pool-mode",
     type=click.Choice(("session", "transaction")),
     default=None,
-    help="Pool mode of the proxies on simulated hosts.  [default: depends on the drill]",
+    help="Pool mode of the proxies on simulated hosts, or in hostile-tenant.  [default: depends on the drill]",
 )
 @click.option("--offender", metavar="NAME", default=None, help="Run only this offender of unannounced-overload.")
 @click.option("--no-control", is_flag=True, help="Run only the protected trials of an overload drill.")
@@ -268,7 +271,8 @@ def run_drill(
     if trial is not None and not _is_shop(name):
         raise click.UsageError("--trial is for the drills of the shop.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
-    if (pool_mode or offender or no_control) and (on_loopback or directory or name not in _load_catalogue()):
+    has_host_option = offender or no_control or (pool_mode and name != HOSTILE_DRILL)
+    if has_host_option and (on_loopback or directory or name not in _load_catalogue()):
         raise click.UsageError("--pool-mode, --offender and --no-control are for a single drill on simulated hosts.")
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
@@ -276,7 +280,7 @@ def run_drill(
         selected = _find_standalone(name)
         ctx.exit(
             run_standalone(
-                selected, drill_args, repository, crashes, trial, rows, minutes, faults, switchovers, without
+                selected, drill_args, repository, crashes, trial, rows, minutes, faults, switchovers, without, pool_mode
             )
         )
     if not on_loopback and directory is None:

@@ -22,6 +22,7 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast_lab.cli.output import emit_result, output_option
 
 if TYPE_CHECKING:
+    from holdfast.core.config.settings import PoolMode
     from holdfast_lab.drill.backup.context import RepositoryKind
     from holdfast_lab.drill.results.result import DrillResult
     from holdfast_lab.drill.standalone import StandaloneDrill
@@ -102,6 +103,7 @@ def run_standalone(
     faults: str | None = None,
     switchovers: int | None = None,
     without: str | None = None,
+    pool_mode: PoolMode | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -125,6 +127,7 @@ def run_standalone(
         faults,
         switchovers,
         without,
+        pool_mode,
     )
     result = run_async(drill.execute(options))
     for target in result.targets:

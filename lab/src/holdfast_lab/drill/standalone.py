@@ -7,12 +7,13 @@ from dataclasses import Field, dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Protocol
 
+from holdfast.core.config.settings import PoolMode
 from holdfast_lab.drill.results.measurement import Measurement
 
 
 @dataclass(frozen=True, slots=True)
 class StandaloneOptions:
-    """The options of a run. Each of the last eight applies to some drills only."""
+    """The options of a run. Each of the last nine applies to some drills only."""
 
     report: Callable[[str], None]
     """Prints a line of progress."""
@@ -26,6 +27,7 @@ class StandaloneOptions:
     faults: str | None = None
     switchovers: int | None = None
     without: str | None = None
+    pool_mode: PoolMode | None = None
 
 
 class StandaloneResult(Protocol):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
+from holdfast.core.config.settings import PoolMode
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.system.file_status import path_exists
 from holdfast_lab.sandbox import prerequisites
@@ -162,6 +163,7 @@ async def temporary_cluster(
     with_proxy: bool = True,
     major: int | None = None,
     witness: bool = False,
+    pool_mode: PoolMode = "session",
 ) -> AsyncIterator[LocalCluster]:
     """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
@@ -189,6 +191,7 @@ async def temporary_cluster(
     try:
         report_components(cluster, progress)
         cluster.with_proxy = with_proxy
+        cluster.file = replace(cluster.file, pool_mode=pool_mode)
         cluster.start(remove_unless_detached=True)
         await cluster.wait_until_serving(progress, on_primary_ready)
         if with_proxy:
