@@ -30,9 +30,9 @@ QUERIES = {
 }
 
 
-async def run(source: Source, user: str, *statements: str, queries: tuple[str, ...] = ()) -> Rehearsal:
+async def run(source: Source, user: str, *statements: str, queries: tuple[str, ...] = (), options: str = "") -> Rehearsal:
     top = [(StatementStats("", "postgres", user, text, (), 1, 1, 1, 1, 0, 0), text) for text in queries]
-    request = RehearsalRequest(list(enumerate(statements, 1)), "postgres", user, top)
+    request = RehearsalRequest(list(enumerate(statements, 1)), "postgres", user, top, options=options)
     return await rehearse(request, source.repository, source.lab.installation, source.lab.root / "copy", ignore)
 
 
@@ -89,3 +89,13 @@ async def test_copy_cannot_connect_to_another_server(lab: Lab, statement: str) -
     (result,) = (await run(source, "postgres", statement, "SELECT 1")).statements
     assert result.error == "the statement connects to another server, which a rehearsal does not permit"
     assert await source.query("SELECT n FROM public.live") == 1
+
+
+async def test_rehearsal_uses_the_search_path_of_the_connection_instead_of_the_default(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.query(TABLES)
+    await source.back_up()
+    statement = "DO $$ BEGIN RAISE '%', current_setting('search_path'); END $$"
+    rehearsal = await run(source, "owner", statement, options="-c search_path=pg_catalog")
+
+    assert "pg_catalog" in str(rehearsal.statements[0].error)

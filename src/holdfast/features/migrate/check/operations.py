@@ -31,6 +31,7 @@ async def check_migration(
     async with open_migration(replace(target, dry_run=True)) as migration:
         login = migration.session.connection.info
         user = login.user
+        options = login.options
         try:
             report = CheckReport(tuple(await lint(script, login.server_version // 10000)), None, None, None)
         except HostEnvironmentError as error:
@@ -50,4 +51,5 @@ async def check_migration(
         return report
     texts = [(statement.line, statement.text) for statement in statements]
     queries = await read_top_queries(target.cluster, migration.database)
-    return replace(report, rehearsal=await rehearse(RehearsalRequest(texts, migration.database, user, *queries)))
+    request = RehearsalRequest(texts, migration.database, user, *queries, options=options)
+    return replace(report, rehearsal=await rehearse(request))

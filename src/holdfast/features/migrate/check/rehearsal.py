@@ -41,6 +41,8 @@ class RehearsalRequest:
     user: str
     queries: Sequence[tuple[StatementStats, str]] = ()
     notes: tuple[str, ...] = ()
+    options: str = ""
+    """The login's connection options, whose search path must prevail over that of the database's owner."""
 
 
 async def read_top_queries(
@@ -98,7 +100,7 @@ async def _run_statements(
         autocommit=True,
         prepare_threshold=None,
         client_encoding="UTF8",
-        options="-c statement_timeout=0",
+        options=f"{request.options} -c statement_timeout=0",
     ) as session:
         observer = StatementObserver(session, monitor)
         for index, (line, text) in enumerate(request.statements):
