@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.catalog_version import CatalogSampler
-from holdfast_lab.sandbox.connection import connect
+from holdfast_lab.sandbox.connection import remove_check
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live
@@ -33,7 +34,7 @@ async def test_logins_and_samples_give_the_owner_no_privileges(lab: Lab) -> None
     instance = (await lab.primary()).instance
     await lab.execute("a", "CREATE ROLE tenant")
     await lab.execute("a", f'CREATE DATABASE "{NAME}" OWNER tenant')
-    async with await connect(instance.build_superuser_conninfo(), dbname=NAME) as admin:
+    async with remove_check(await connect_admin(instance.build_superuser_conninfo(), dbname=NAME)) as admin:
         await admin.execute("ALTER SCHEMA public OWNER TO tenant")
         await admin.execute(OWNER_OBJECTS.encode())
         if instance.installation.major >= 17:
@@ -44,7 +45,7 @@ async def test_logins_and_samples_give_the_owner_no_privileges(lab: Lab) -> None
         assert version.checksum
         for host in (admin.info.host, instance.settings.host):  # only the socket reveals the server's version
             assert "unrecognized" not in lab.server_log("a")
-            async with await connect(instance.build_superuser_conninfo(), dbname=NAME, host=host) as other:
+            async with await connect_admin(instance.build_superuser_conninfo(), dbname=NAME, host=host) as other:
                 cursor = await other.execute("SELECT coalesce(current_setting('event_triggers', true), 'on')")
                 assert await cursor.fetchall() == [("on",)]
         cursor = await admin.execute("SELECT rolsuper FROM pg_roles WHERE rolname = 'tenant'")

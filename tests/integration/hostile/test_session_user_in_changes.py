@@ -12,10 +12,11 @@ from holdfast.features.upgrade.comparison import Scan
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.local.queries import UpgradedDatabase
 from holdfast.features.upgrade.queries import ReplicatedDatabases
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.inventory import bind_fetch
-from holdfast_lab.sandbox.connection import connect
+from holdfast_lab.sandbox.connection import remove_check
 from tests.support.postgres.lab import Lab
 from tests.support.postgres.session_users import OWNER, SCHEMA, list_kinds
 
@@ -45,7 +46,7 @@ async def test_apply_and_the_reads_of_an_upgrade(lab: Lab) -> None:
     manager = ObjectManager(dsn)
     await manager.change_database(DatabaseChange("shop", extensions=(("pg_buffercache", "app"),)))
     await manager.install_subscription_trigger("shop")
-    async with await connect(dsn) as admin:
+    async with remove_check(await connect_admin(dsn)) as admin:
         await admin.execute("CREATE TABLE public.parent (id int); ALTER TABLE app.items INHERIT public.parent")
         await admin.execute("ALTER DATABASE shop CONNECTION LIMIT 0")
         (failure,) = await analyze_as_owners(dsn)
@@ -54,7 +55,7 @@ async def test_apply_and_the_reads_of_an_upgrade(lab: Lab) -> None:
         await admin.execute("ALTER DATABASE shop CONNECTION LIMIT -1")
     async with UpgradedDatabase.open(dsn) as upgraded:
         assert await upgraded.analyze_missing() == await upgraded.analyze_all() == []
-        async with await connect(dsn) as admin:
+        async with remove_check(await connect_admin(dsn)) as admin:
             await run_without_event_triggers(bind_fetch(admin), "CREATE EXTENSION citext SCHEMA app VERSION '1.4'")
         assert await upgraded.update_extensions() == []
     async with CopySource.open(dsn) as inspected:

@@ -12,6 +12,7 @@ from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import operator_files, volumes
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.server import Server
 from holdfast.system.files import make_directory
@@ -88,7 +89,7 @@ async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_conn
         await lab.until(server, lambda view: view.status is ServerStatus.STANDBY)
         await server.promote(epoch)
         await lab.until(server, lambda view: view.status is ServerStatus.PRIMARY)
-    await standby.instance.get_session("work").fetch("INSERT INTO public.t VALUES (2)")
+    await standby.instance.get_session("work").fetch(exempt("INSERT INTO public.t VALUES (2)"))
     await standby.kill()
     await primary.instance.get_session("work").fetch("ALTER DATABASE postgres CONNECTION LIMIT 0")
     files = add_files(lab, "b/real/server.key", "b/real/lost+found/1", "b/wal/notes", "b/space=1/notes")

@@ -25,6 +25,7 @@ from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import format_segment_name, parse_segment_number, read_history
 from holdfast.system.account import OsUser
 from holdfast_lab.drill.server_user import build_holdfast_command
+from holdfast_lab.sandbox.connection import remove_check
 from tests.support.postgres.lab import PASSWORD, Lab
 
 
@@ -99,7 +100,7 @@ class Source:
             history = read_history(recovery.server.data_dir / "pg_wal", position.timeline)
             assert history is not None
             assert (history[-1].timeline, history[-1].switch_lsn) == (position.end.timeline, position.end.lsn)
-            cursor = await (await recovery.server.connect()).execute("SELECT n FROM public.t ORDER BY n")
+            cursor = await remove_check(await recovery.server.connect()).execute("SELECT n FROM public.t ORDER BY n")
             return [n for (n,) in await cursor.fetchall()]
 
 

@@ -21,6 +21,7 @@ from holdfast.features.backup.repository import CommittedHistory, Repository, op
 from holdfast.features.backup.types import BackupKind, VerificationRecord
 from holdfast.features.backup.verification import verify_backup
 from holdfast.postgres.config_files import ServerFiles
+from holdfast_lab.sandbox.connection import remove_check
 from tests.support.backup.source import Source, describe, ignore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import PARAMETERS, Lab
@@ -279,7 +280,9 @@ async def test_expiry_spares_a_backup_that_is_being_restored(lab: Lab) -> None:
         await recovery.restore_files(plan)
         assert await expire() == ()
         await recovery.replay(plan)
-        assert await (await (await recovery.server.connect()).execute("TABLE public.t")).fetchall() == [(1,)]
+        assert await (await remove_check(await recovery.server.connect()).execute("TABLE public.t")).fetchall() == [
+            (1,)
+        ]
     async with source.open() as recovery:  # without a pin, as on a host that can only read the repository
         assert await expire() == (old.label,)
         with pytest.raises(BackupError, match="has expired during the restore"):

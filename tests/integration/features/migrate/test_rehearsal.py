@@ -30,7 +30,9 @@ QUERIES = {
 }
 
 
-async def run(source: Source, user: str, *statements: str, queries: tuple[str, ...] = (), options: str = "") -> Rehearsal:
+async def run(
+    source: Source, user: str, *statements: str, queries: tuple[str, ...] = (), options: str = ""
+) -> Rehearsal:
     top = [(StatementStats("", "postgres", user, text, (), 1, 1, 1, 1, 0, 0), text) for text in queries]
     request = RehearsalRequest(list(enumerate(statements, 1)), "postgres", user, top, options=options)
     return await rehearse(request, source.repository, source.lab.installation, source.lab.root / "copy", ignore)
