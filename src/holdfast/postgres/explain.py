@@ -145,7 +145,7 @@ async def make_plan(
                 if not is_complete and len(text.encode(errors="replace")) >= length_max:
                     raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
                 if index is not None:
-                    statements.insert(0, await _build_simulation(fetch, index))
+                    statements = [*await _build_simulation(fetch, index), *statements]
                 search_path, refusal = await _choose_search_path(admin, user, "; ".join(statements))
                 async with create_login(dsn, user, {**_NO_LOGGING_SETTINGS, **NO_LOGIN_TRIGGERS}) as login:
                     session = await login.connect(dsn, {**limits, "search_path": search_path})
@@ -156,9 +156,16 @@ async def make_plan(
         raise PlanUnavailableError(f"not planned: {str(error).strip() or 'timeout'}") from error
 
 
-async def _build_simulation(fetch: Fetch, index: str) -> str:
+async def _build_simulation(fetch: Fetch, index: str) -> list[str]:
     for (schema,) in await fetch(_HYPOPG_QUERY):
-        return f"SELECT {schema}.hypopg_create_index({quote_literal(index)}::pg_catalog.text)"
+        # hypopg's own query has unqualified operators. It crashes the server if a user's operator changes the result.
+        # The rollback restores the search path, and keeps the index.
+        return [
+            "SAVEPOINT simulation",
+            "SET LOCAL search_path = pg_catalog, pg_temp",
+            f"SELECT {schema}.hypopg_create_index({quote_literal(index)}::pg_catalog.text)",
+            "ROLLBACK TO simulation",
+        ]
     raise PlanUnavailableError("extension hypopg is not installed")
 
 

@@ -142,6 +142,11 @@ async def test_suggestion_is_verified_when_hypopg_is_installed(lab: Lab) -> None
     await lab.execute("a", 'CREATE SCHEMA "Tools"; CREATE EXTENSION hypopg SCHEMA "Tools"')
     assert await suggest(primary, text) == before
     await lab.execute("a", 'GRANT USAGE ON SCHEMA "Tools" TO shop')
+    await lab.execute(  # it would match a comparison in hypopg's own query
+        "a",
+        "CREATE FUNCTION public.never(oid, int) RETURNS bool LANGUAGE sql AS 'SELECT false';"
+        "CREATE OPERATOR public.< (FUNCTION = public.never, LEFTARG = oid, RIGHTARG = int)",
+    )
     after = await suggest(primary, text)
     assert before is not None
     assert after is not None
