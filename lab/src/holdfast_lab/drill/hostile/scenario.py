@@ -37,9 +37,9 @@ _REPAIR_EVENTS: Final = frozenset(
 )
 _FALSE_EVENTS: Final = frozenset({"crash.attributed", "quarantine.added"})
 _TRUE_FINDINGS: Final[frozenset[str]] = frozenset(
-    {"backup_job_failed", "durability_not_examined", "durability_opt_out", "region_not_streaming"}
+    {"backup_job_failed", "durability_not_examined", "durability_opt_out", "expensive_query", "region_not_streaming"}
 )
-"""Codes of the findings that describe a failed dump, the tenant's own texts, or the region while it is added."""
+"""Codes of the findings that describe a failed dump, the tenant's own statements, or the region while it is added."""
 _STATUS_INTERVAL_S: Final = 2
 
 
