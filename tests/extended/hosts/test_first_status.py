@@ -38,4 +38,4 @@ async def test_installation_and_switchover_raise_no_alarm() -> None:
     text = "".join(pages)
     assert "Switchover from n1" in text
     assert not re.findall(r"(?:ALARM|UNKNOWN|BLOCKED|Probable causes|not done).*", text)
-    assert not [line for line in text.splitlines() if len(line) > 80 and "postgresql://" not in line]
+    assert not [line for line in text.splitlines() if len(line) > 80 and not re.search(r"postgresql\S*://", line)]

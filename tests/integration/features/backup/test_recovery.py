@@ -241,6 +241,8 @@ async def test_command_needs_a_time_zone_and_a_choice_between_clusters_and_print
     xid = await source.insert(1)
     await source.archive()
     shutil.copytree(lab.root / "repository" / "main-0a", lab.root / "repository" / "main-0b")
+    for record in (lab.root / "repository" / "main-0b").glob("*.json"):
+        record.write_text(record.read_text().replace('"0a"', '"0b"'))
 
     async def run(*options: object) -> tuple[int | None, str]:
         async with start_restore(
