@@ -31,11 +31,12 @@ _NAMING_ONLY: Final = re.compile(
 )
 """Statements that name objects, but evaluate nothing."""
 _INDIRECT: Final = re.compile(
-    rb"\bexecute\b(?!\s++(?:on|function)\b)"
+    rb"(?<![\"\x80])\bexecute\b(?!\s++(?:on|function)\b)"
     rb"|\bset\s++(?:local\s++|session\s++)?\"?(?:search_path\b(?! = pg_catalog, pg_temp as\b)|schema\s++')"
     rb"|\b(?:\w+_to_xml\w*|ts_stat|ts_rewrite)\s*+\("
 )
 """Ways to run a text that cannot be seen here, or to change the meaning of later ones."""
+_SET_CONFIG: Final = re.compile(rb'set_config"?\s*+\(')
 _PATH_CHANGE: Final = re.compile(rb"set_config\W++search_path", re.IGNORECASE)
 
 
@@ -80,7 +81,8 @@ def find_foreign_code(sql: bytes, has_safe_path: bool = True) -> str | None:
             continue
         text = _read_block(statement) if statement.head[0] == b"do" else statement.sql
         code = Reading(text).code
-        if _INDIRECT.search(code) or _PATH_CHANGE.search(text):
+        sets_path = any(_PATH_CHANGE.match(text, call.start()) for call in _SET_CONFIG.finditer(code))
+        if sets_path or _INDIRECT.search(code):
             return "it runs dynamic SQL or changes the search path"
         for schema in list_schemas(text):
             if not _FIXED_SCHEMA.fullmatch(schema):

@@ -66,6 +66,10 @@ def test_statement_that_can_reach_users_code_needs_an_exemption(sql: str) -> Non
         "DO $$ BEGIN GRANT EXECUTE ON FUNCTION pg_ls_dir(text) TO reader; END $$",
         'ALTER TABLE U&"a\\000a".U&"b, c" DROP CONSTRAINT d CASCADE',
         "SET LOCAL pgaudit.log = none; SHOW pgaudit.log; ALTER SYSTEM RESET pgaudit.log",
+        "ROLLBACK PREPARED 'set_config search_path'",
+        'ALTER SUBSCRIPTION "execute" SET (synchronous_commit = on)',
+        'ALTER SUBSCRIPTION "set_config search_path" SET (synchronous_commit = on)',
+        'CREATE SCHEMA "to execute or set search_path"',
         pytest.param(BOOTSTRAP_SQL, id="bootstrap"),
     ],
 )
