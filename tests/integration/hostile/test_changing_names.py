@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
+import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.errors import BackupError, HoldfastError, PostgresError
 from holdfast.core.model.lsn import Lsn
+from holdfast.features.backup.rescue import load
+from holdfast.features.backup.rescue.source import describe_table
+from holdfast.features.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest
 from holdfast.features.upgrade.importing.source import SourceSession
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.queries import ReplicatedDatabases
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.event_triggers import run_without_event_triggers
+from holdfast.postgres.inventory import Fetch
 from holdfast.postgres.schema_dump import DefinitionsChangedError, dump_unchanged
 from holdfast.postgres.session import Connection
 from tests.support.postgres.lab import PARAMETERS, Lab
@@ -66,6 +73,22 @@ CREATE FUNCTION holdfast_upgrade.settle(bigint, bool) RETURNS bigint RETURN next
 CREATE TABLE holdfast_upgrade.marker (number bigint CHECK (nextval('calls') > 0));
 INSERT INTO holdfast_upgrade.marker VALUES (0)
 """
+RESCUED_OBJECTS = """
+CREATE SEQUENCE calls;
+CREATE TYPE tools.mood AS ENUM ('good');
+CREATE TABLE moods (mood tools.mood);
+CREATE DOMAIN mine.mood AS text CHECK (nextval('public.calls') > 0);
+CREATE TABLE mine.moods (mood mine.mood)
+"""
+RESCUE_ATTACKS = {
+    "type": ("rescued", [EXCHANGE]),
+    "own schema": ("tools", ["", EXCHANGE]),
+    "new schema": (
+        "rescued",
+        ["CREATE SCHEMA rescued", "ALTER SCHEMA rescued RENAME TO t; ALTER SCHEMA mine RENAME TO rescued"],
+    ),
+}
+"""The schema of the copy, and what the owner runs before each of the rescue's groups of DDL statements."""
 
 
 @dataclass
@@ -184,3 +207,26 @@ async def test_database_that_takes_the_name_of_a_replicated_one_is_not_used(lab:
             with pytest.raises(PostgresError, match="belongs to another role"):
                 await use()
         assert await (await owner.execute("SELECT last_value FROM calls")).fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("attack", RESCUE_ATTACKS)
+async def test_rescue_loads_no_rows_into_the_table_or_type_of_an_owner(
+    tenant: Tenant, monkeypatch: pytest.MonkeyPatch, attack: str
+) -> None:
+    async def run_after_change(fetch: Fetch, *statements: str) -> None:
+        await tenant.owner.execute(next(remaining, "").encode())
+        await run_without_event_triggers(fetch, *statements)
+
+    async def send_rows() -> AsyncIterator[bytes]:
+        yield b"good\n" + END_OF_DATA
+
+    schema, changes = RESCUE_ATTACKS[attack]
+    remaining = iter(changes)
+    await tenant.owner.execute(RESCUED_OBJECTS)
+    monkeypatch.setattr(load, "run_without_event_triggers", run_after_change)
+    async with await connect_admin(tenant.dsn) as primary:
+        subject = await load.resolve_subject(primary, "moods")
+        request = LoadRequest("shop", subject, EventKind.DROP, await describe_table(primary, subject), schema, False)
+        with suppress(BackupError, psycopg.errors.DuplicateSchema):
+            await load.load_table(primary, request, send_rows())
+    assert await (await tenant.owner.execute("SELECT is_called FROM calls")).fetchall() == [(False,)]

@@ -77,7 +77,7 @@ def _print_result(result: RescueResult) -> None:
     echo(f"copy     {format_name(copy.schema, copy.name)}, owner {copy.owner}, {content}")
     if copy.rows is not None:
         echo("NOTE: Drop the copy when you are done. Only a superuser can drop a schema that a rescue created.")
-        echo("NOTE: Inserting the rows into the original table fires its triggers again.")
+        echo("NOTE: Run the SQL below as the table's owner, not as a superuser. It fires the table's triggers again.")
     for note in copy.notes:
         echo(f"NOTE: {note}")
     for description in result.dropped_objects:

@@ -1,6 +1,7 @@
 """The primary's part of a rescue: creation of the copy, and the SQL that puts its rows back.
 
-The rows are loaded by a superuser, so the copy has only types whose input runs no user-defined code.
+The rows are loaded by a superuser, so the copy has only types whose input runs no user-defined code. Its schema
+belongs to a superuser, so that no user can give the copy's name to another table meanwhile.
 """
 
 from __future__ import annotations
@@ -45,9 +46,14 @@ SELECT (SELECT format_type(t.oid, %(base_modifier)s::int)
 """
 _OWNER_QUERY = "SELECT coalesce((SELECT rolname FROM pg_roles WHERE oid = %s::oid), current_user)"
 _SCHEMA_QUERY = """
-SELECT r.rolsuper OR r.rolname = %s, EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = %s)
+SELECT r.rolsuper, EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = %s)
   FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner WHERE n.nspname = %s
 """
+_COLUMN_TYPES_QUERY = """
+SELECT atttypid FROM pg_attribute WHERE attrelid = format('%%I.%%I', %s::text, %s::text)::regclass AND attnum > 0
+ ORDER BY attnum
+"""
+_TEXT_OID = 25
 _GRANTEES_QUERY = """
 SELECT DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
   FROM pg_class, aclexplode(relacl) WHERE oid = {table}::regclass AND grantee <> relowner
@@ -93,9 +99,10 @@ async def load_table(connection: Connection, request: LoadRequest, data: AsyncIt
     async with connection.transaction():
         ((owner,),) = await _fetch(connection, _OWNER_QUERY, (request.table.owner_oid,))
         columns = [await _resolve_column(connection, column) for column in request.table.columns]
-        for is_trusted, is_taken in await _fetch(connection, _SCHEMA_QUERY, (owner, name, schema)):
+        existing = await _fetch(connection, _SCHEMA_QUERY, (name, schema))
+        for is_trusted, is_taken in existing:
             if is_taken or not is_trusted:
-                problem = f"{format_name(schema, name)} already exists" if is_taken else "another role owns that schema"
+                problem = f"{format_name(schema, name)} already exists" if is_taken else "no superuser owns that schema"
                 raise BackupError(
                     f"could not create the copy in schema {format_name(schema)}: {problem}. "
                     "Nothing was changed. Choose another schema with --into"
@@ -104,6 +111,8 @@ async def load_table(connection: Connection, request: LoadRequest, data: AsyncIt
         rows = None
         if not request.check_only:
             is_published = bool(objects.list_publications_of_new_table(schema))
+            if not existing:  # this fails if a user has created it meanwhile
+                await run_without_event_triggers(bind_fetch(connection), f"CREATE SCHEMA {quote_identifier(schema)}")
             await _create_copy(connection, request, columns, owner, is_unlogged=is_published)
             rows = await _copy_rows(connection, request, data)
         statements, notes = await _build_restore_sql(connection, request, columns, owner)
@@ -132,8 +141,11 @@ async def _create_copy(
     table = quote_identifier(*parts)
     definitions = ", ".join(c.build_definition(c.base_type) for c in columns)
     kind = "UNLOGGED TABLE" if is_unlogged else "TABLE"
-    create = f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE {kind} {table} ({definitions}) USING heap"
+    create = f"CREATE {kind} {table} ({definitions}) USING heap"
     await run_without_event_triggers(bind_fetch(connection), exempt(create))
+    types = await _fetch(connection, _COLUMN_TYPES_QUERY, (request.into_schema, request.subject.name))
+    if types != [(c.source.base_oid if c.base_type else _TEXT_OID,) for c in columns]:  # a domain can run code
+        raise BackupError("the type of a column was renamed, and nothing was changed: run the command again")
     cursor = await connection.execute(_GRANTEES_QUERY.format(table=quote_regclass(*parts)).encode())
     statements = [f"REVOKE ALL ON {table} FROM {grantee}" for (grantee,) in await cursor.fetchall()]  # default ones
     statements += [f"ALTER TABLE {table} OWNER TO {role}", f"GRANT USAGE ON SCHEMA {schema} TO {role}"]
