@@ -18,20 +18,26 @@ from holdfast.features.migrate.types import PREPARED_NAME, MigrationError, NoOnl
 from holdfast.postgres.inventory import read_database_inventory
 
 _PREPARED: Final = f"""
-SELECT conname, convalidated, format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname)
-FROM pg_constraint JOIN pg_class c ON c.oid = conrelid
+SELECT ARRAY[conname, nspname, relname], convalidated,
+       format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname)
+FROM pg_constraint JOIN pg_class c ON c.oid = conrelid JOIN pg_namespace n ON n.oid = relnamespace
 WHERE conname ~ '{PREPARED_NAME}' AND conislocal AND pg_has_role(relowner, 'USAGE')
 UNION ALL
-SELECT relname, indisvalid, format('DROP INDEX %s', oid::regclass) FROM pg_class JOIN pg_index ON indexrelid = oid
-WHERE relname ~ '{PREPARED_NAME}' AND pg_has_role(relowner, 'USAGE')
+SELECT ARRAY[i.relname, nspname, t.relname], indisvalid, format('DROP INDEX %s', i.oid::regclass)
+FROM pg_class i JOIN pg_index ON indexrelid = i.oid JOIN pg_class t ON t.oid = indrelid
+     JOIN pg_namespace n ON n.oid = t.relnamespace
+WHERE i.relname ~ '{PREPARED_NAME}' AND pg_has_role(i.relowner, 'USAGE')
 UNION ALL
-SELECT nspname, pg_get_userbyid(nspowner) = current_user, concat(  -- in the order of the clients' locks
+SELECT ARRAY[nspname], pg_get_userbyid(nspowner) = current_user, concat(  -- in the order of the clients' locks
        (SELECT string_agg(format('LOCK ONLY %s; ', tgrelid::regclass), '') FROM pg_trigger JOIN pg_proc p
         ON p.oid = tgfoid WHERE pronamespace = n.oid), format('DROP SCHEMA %I CASCADE', nspname))
 FROM (SELECT * FROM pg_namespace ORDER BY oid DESC) n  -- a shadow table before the types that it uses
 WHERE nspname ~ '{PREPARED_NAME}' AND pg_has_role(nspowner, 'USAGE')
 """
-"""The name of each prepared object, whether it can be used, and the statement that removes it."""
+"""The name of each prepared object and of its table, whether it can be used, and the statement that removes it.
+
+The names can be predicted, so any role can give one to an index or a constraint of its own table.
+"""
 _TYPE_PRIVILEGES: Final = """
 SELECT defaclnamespace::regnamespace::text FROM pg_default_acl WHERE defaclobjtype = 'T' AND defaclnamespace <> 0
 """
@@ -51,12 +57,15 @@ async def check_database(session: MigrationSession, plan: PlannedTransaction) ->
         raise NoOnlineFormError(f"event trigger {trigger.name} would fire for statements that are not in the file")
 
 
-async def remove_preparations(session: MigrationSession, keep: Collection[str] = ()) -> set[str]:
-    """Drop the prepared objects, except for usable ones in ``keep``, whose names are returned."""
+async def remove_preparations(session: MigrationSession, keep: Collection[list[str]] = ()) -> set[str]:
+    """Drop the prepared objects, except for usable ones in ``keep``, whose names are returned.
+
+    An object is given by its name, followed by the schema and name of its table unless it is a schema.
+    """
     kept = set()
-    for name, is_usable, removal in await session.read_catalog(_PREPARED):
-        if name in keep and is_usable:
-            kept.add(name)
+    for names, is_usable, removal in await session.read_catalog(_PREPARED):
+        if names in keep and is_usable:
+            kept.add(names[0])
         else:
             await session.run_ddl(removal)
     return kept
@@ -66,9 +75,9 @@ async def prepare(session: MigrationSession, plan: PlannedTransaction, pacer: Pa
     """Do the slow work of a transaction, and return its shadow tables. Raises `MigrationError`."""
     await check_database(session, plan)
     rewrites = [await Rewrite.open(session, shadow, pacer) for shadow in plan.shadows]
-    reusable = [item.name for item in plan.prebuilt if item.logged is None]
-    names = [*plan.types, *(rewrite.name for rewrite in rewrites), *reusable]
-    existing = await remove_preparations(session, names)
+    schemas = [[name] for name in (*plan.types, *(rewrite.name for rewrite in rewrites))]
+    parts = [[item.name, item.table.schema, item.table.name] for item in plan.prebuilt if item.logged is None]
+    existing = await remove_preparations(session, schemas + parts)
     missing = [item for item in plan.prebuilt if item.name not in existing]
     async with session.setting("statement_timeout", "0"), session.setting("lock_timeout", "0"):
         for item in missing:

@@ -22,16 +22,18 @@ def find_differences(expected: Iterable[Definition], actual: Iterable[Definition
 
 
 def build_recorder(schema: str, function: str, log: str, key: Sequence[str]) -> str:
-    """Return the statements that create ``function``, by which any client's trigger appends a key and the time."""
+    """Return the statements that create ``function``, by which any client's trigger appends a key and the time.
+
+    PL/pgSQL would check an argument against its domain over a composite type, with the definer's privileges.
+    """
     types = ", ".join(f"{log}.{name}%TYPE" for name in key)
     arguments = ", ".join(f"${number + 1}" for number in range(len(key)))
     return f"""
         ALTER TABLE {log} ENABLE ROW LEVEL SECURITY, SET (vacuum_truncate = off);
-        CREATE FUNCTION {function}({types}) RETURNS boolean LANGUAGE plpgsql
-        SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-            INSERT INTO {log} VALUES ({arguments}, clock_timestamp());
-            RETURN false;
-        END $$;
+        CREATE FUNCTION {function}({types}) RETURNS boolean LANGUAGE sql
+        SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+            INSERT INTO {log} VALUES ({arguments}, clock_timestamp()) RETURNING false
+        $$;
         GRANT EXECUTE ON FUNCTION {function} TO PUBLIC;
         CREATE OR REPLACE FUNCTION {schema}.holdfast_trigger() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN RETURN NULL; END'"""

@@ -10,13 +10,19 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.quoting import quote_literal
-from holdfast.features.migrate import operations
+from holdfast.features.migrate import execution, operations
 from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.features.migrate.forms import PlannedTransaction
 from holdfast.features.migrate.operations import MigrationTarget, open_migration
+from holdfast.features.migrate.pacing import Pacer
+from holdfast.features.migrate.preparation import prepare
+from holdfast.features.migrate.rewrite.steps import Rewrite
 from holdfast.features.migrate.scratch import open_scratch_server
+from holdfast.features.migrate.session import MigrationSession
 from holdfast.features.migrate.types import MigrationLimits, MigrationRefusedError
 from holdfast.features.monitoring.advisor.index_rules import build_migration
 from holdfast.features.monitoring.advisor.types import IndexProposal
+from holdfast.postgres.session import Connection
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.backup.source import Source, ignore
 from tests.support.dcs.cluster_client import create_client
@@ -66,6 +72,16 @@ REFUSED = (
     ("CREATE TABLE child (id int REFERENCES item); CREATE INDEX ON child ((id + folded()))", REWRITE),
 )
 """The owner's objects, and a file whose online form could run their code."""
+COMPOSITE_KEY = """
+CREATE FUNCTION require_owner() RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN ASSERT current_user = 'tenant', 'elevated'; RETURN true; END $$;
+CREATE TYPE parts AS (n int);
+CREATE DOMAIN key AS parts;
+CREATE TABLE parent (id key PRIMARY KEY);
+CREATE TABLE child (id key);
+INSERT INTO parent VALUES ('(0)');
+INSERT INTO child VALUES ('(0)')
+"""
 
 
 @pytest.fixture
@@ -124,6 +140,49 @@ async def test_tables_of_a_group_role_are_changed_online_by_its_member_but_not_b
     await lab.execute("a", f"CREATE ROLE deploy LOGIN PASSWORD {quote_literal(PASSWORD)} IN ROLE owners")
     async with open_migration(replace(target, dsn=make_conninfo(target.dsn, user="deploy"))) as migration:
         await migration.run("1.sql", f"{NOT_NULL}; {REWRITE}")
+
+
+async def create_tenant(lab: Lab, objects: str) -> Connection:
+    """Return a session of the owner of a new database that has ``objects``."""
+    await lab.execute("a", "CREATE ROLE tenant")
+    await lab.execute("a", f"CREATE DATABASE {NAME} OWNER tenant")
+    owner = await lab.connect("a", dbname=NAME)
+    await owner.execute(f"SET SESSION AUTHORIZATION tenant; SET search_path = public; {objects}".encode())
+    return owner
+
+
+async def test_log_of_a_foreign_key_does_not_evaluate_the_domain_of_its_column(
+    lab: Lab, target: MigrationTarget, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def prepare_and_write(session: MigrationSession, plan: PlannedTransaction, pacer: Pacer) -> list[Rewrite]:
+        rewrites = await prepare(session, plan, pacer)
+        await owner.execute("ALTER DOMAIN key ADD CHECK (public.require_owner())")
+        await owner.execute("INSERT INTO parent VALUES ('(1)'); INSERT INTO child VALUES ('(1)')")
+        return rewrites
+
+    owner = await create_tenant(lab, COMPOSITE_KEY)
+    monkeypatch.setattr(execution, "prepare", prepare_and_write)
+    async with open_migration(target) as migration:
+        await migration.run("1.sql", "ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES parent ON DELETE CASCADE")
+    assert (await owner.execute("TABLE child")).rowcount == 2
+
+
+async def test_index_of_another_table_is_not_taken_for_a_prepared_one(
+    lab: Lab, target: MigrationTarget, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def plant_and_prepare(session: MigrationSession, plan: PlannedTransaction, pacer: Pacer) -> list[Rewrite]:
+        await owner.execute(f"CREATE INDEX {plan.prebuilt[0].name} ON decoy (n)".encode())
+        return await prepare(session, plan, pacer)
+
+    preparation = mock.AsyncMock(side_effect=plant_and_prepare)
+    owner = await create_tenant(lab, "CREATE TABLE decoy (n int)")
+    await (await lab.connect("a", dbname=NAME)).execute("CREATE TABLE public.payment AS SELECT 1 AS n")
+    monkeypatch.setattr(execution, "prepare", preparation)
+    async with open_migration(target) as migration:
+        await migration.run("1.sql", "CREATE UNIQUE INDEX once ON payment (n)")
+    cursor = await owner.execute("SELECT tablename FROM pg_indexes WHERE indexname = 'once'")
+    assert await cursor.fetchall() == [("payment",)]
+    preparation.assert_awaited_once()
 
 
 async def test_check_on_a_restored_backup_elevates_no_code(lab: Lab, database: HostileDatabase) -> None:
