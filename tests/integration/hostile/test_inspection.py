@@ -171,7 +171,8 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     assert values == [("changed",), (VALUE,), (VALUE,)]
 
 
-async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup: Setup) -> None:
+async def test_salvage_reports_a_table_that_only_unrelated_roles_could_read(setup: Setup) -> None:
+    await setup.as_superuser("a", "CREATE ROLE reporting LOGIN IN ROLE pg_read_all_data BYPASSRLS")
     await setup.as_superuser("a", f"ALTER ROLE {quote_identifier(OWNER)} NOLOGIN")
     await setup.lab.until_equal(setup.primary, setup.standby)
     await setup.standby.stop_streaming()

@@ -69,6 +69,7 @@ _LOGIN_ROLE_QUERY = """
 SELECT r.rolname FROM pg_roles r, pg_class c
  WHERE c.oid = pg_filenode_relation(%s, %s) AND r.rolcanlogin AND r.rolconnlimit <> 0
    AND r.rolname !~ '^holdfast_'
+   AND (NOT %s OR pg_has_role(r.oid, c.relowner, 'MEMBER') OR pg_has_role(c.relowner, r.oid, 'MEMBER'))
    AND has_database_privilege(r.oid, current_database(), 'CONNECT')
    AND has_schema_privilege(r.oid, c.relnamespace, 'USAGE') AND has_table_privilege(r.oid, c.oid, 'SELECT')
    AND (NOT c.relrowsecurity OR r.rolbypassrls OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity)
@@ -77,7 +78,10 @@ SELECT r.rolname FROM pg_roles r, pg_class c
                    OR p.rolname IN ('pg_execute_server_program', 'pg_write_server_files', 'pg_read_server_files')))
  ORDER BY r.oid <> c.relowner, NOT pg_has_role(r.oid, c.relowner, 'USAGE'), r.oid LIMIT 1
 """
-"""A role that can read a table, but cannot reach the host from the copy; the owner if possible."""
+"""A role that can read a table, but cannot reach the host from the copy; the owner if possible.
+
+If the table runs users' code, one of that role and the owner must be a member of the other.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +149,9 @@ class TupleReader:
         if access is None:
             return
         *name, runs_user_code = access
-        failure = "an index calls a user's function, and no unprivileged login role can read them"
-        login = await (await session.execute(_LOGIN_ROLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
+        failure = "an index calls a user's function, and no unprivileged login of the table's owner can read them"
+        parameters = int(tablespace), int(filenode), runs_user_code
+        login = await (await session.execute(_LOGIN_ROLE_QUERY, parameters)).fetchone()
         if login is not None:
             try:
                 unprivileged = await self.copy.connect(table.database, login[0])
