@@ -180,7 +180,7 @@ async def _choose_search_path(admin: Connection, user: str, text: str) -> tuple[
     path = [user if entry == "$user" else entry for entry in entries]
     named = list_schemas(text.encode(errors="replace"))
     cursor = await admin.execute(_SCHEMAS_QUERY, {"user": user, "names": [*path, *named]})
-    is_protected = dict(await cursor.fetchall())
+    is_protected: dict[str, bool] = dict(await cursor.fetchall())
     usable = {name for name in is_protected if is_protected[name]} | set(path if is_own else ())
     for name in named - usable:
         raise PlanUnavailableError(_describe_refusal(user, name))
