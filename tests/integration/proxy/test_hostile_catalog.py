@@ -65,3 +65,50 @@ async def test_locked_view_counts_as_stateful_until_it_can_be_read(
         assert (risks[b"guarded"], risks[b"enter("]) == (StateChangeRisk.OPAQUE, StateChangeRisk.LIKELY)
     await fetch(client, "select 1 as guarded")
     assert b"guarded" not in get_catalog(pooled).hazards.risks
+
+
+@with_oldest_and_newest
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "create temp view one as select setseed(0)::text",
+        "create temp view one as select state.seed()",
+        'create function pg_temp."?"() returns void return setseed(0)',
+        "create domain pg_temp.one as int check (setseed(0) is null)",
+        "create operator pg_temp.+ (function = setseed, rightarg = float8)",
+        "create domain pg_temp.one as float8; create cast (pg_temp.one as bool) with function state.seeds(float8)",
+    ],
+)
+async def test_temporary_object_pins_no_other_session(
+    pooled: Cluster, shared_primary: Server, connect: Connect, definition: str
+) -> None:
+    install(
+        shared_primary,
+        f"{ORDINARY} create function seed() returns text return setseed(0)::text;"
+        "create function seeds(float8) returns bool return setseed(0) is null",
+    )
+    async with await psycopg.AsyncConnection.connect(
+        host=str(shared_primary.home), port=shared_primary.port, user="postgres", dbname="app", autocommit=True
+    ) as other:
+        await other.execute(definition.encode())
+        assert await fetch(await connect(), "select one() + 1") == 2
+        await until(lambda: get_catalog(pooled).is_loaded)
+        keys = {key for key in get_catalog(pooled).hazards.risks if not key.startswith(b"holdfast_call_")}
+        assert keys == {b"enter(", b"seed(", b"seeds("}
+
+
+@pytest.mark.parametrize(
+    "definition",
+    ["create temp view v as select seed()", "create function pg_temp.f() returns text language sql as 'select seed()'"],
+)
+async def test_temporary_object_counts_for_its_own_session(
+    pooled: Cluster, shared_primary: Server, connect: Connect, definition: str
+) -> None:
+    install(shared_primary, "create function seed() returns text return setseed(0)::text")
+    client = await connect()
+    await client.execute(definition.encode())
+    await client.execute("discard temp")
+    await client.execute("select 1")
+    assert pooled.proxy is not None
+    (session,) = pooled.proxy._sessions.values()
+    assert session.state.pins

@@ -2,6 +2,7 @@
 
 A *name* stands for all routines, relations and types that have it, in any schema. A relation includes its rules,
 triggers, policies, defaults, constraints and indexes. Casts, operators and event triggers share the empty name.
+Temporary objects have no definitions here: any role can create them, under the names that other roles use.
 """
 
 from __future__ import annotations
@@ -111,13 +112,15 @@ WITH builtin AS (
   SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = ANY (ARRAY(
     SELECT relation FROM pg_lock_status() WHERE mode = 'AccessExclusiveLock'
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))
+), temporary AS MATERIALIZED (SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_temp_'
 ), routines AS (
   SELECT tableoid, *, octet_length(prosrc) <= {SOURCE_BYTES_MAX} AND sum(octet_length(prosrc))
       OVER (PARTITION BY proowner ORDER BY octet_length(prosrc), oid) <= {_OWNER_BYTES_MAX} AS fits
-    FROM pg_proc WHERE proname = ANY ($1::name[]) AND oid::int8 >= 16384
+    FROM pg_proc WHERE proname = ANY ($1::name[]) AND oid::int8 >= 16384 AND pronamespace NOT IN (TABLE temporary)
 ), relations AS (
   SELECT tableoid AS class, oid, relname, relkind, relpersistence FROM pg_class
   WHERE relname = ANY ($1::name[]) AND oid::int8 >= 16384 AND relkind NOT IN (%(ignored_kinds)s)
+    AND relpersistence <> 't'
 ), objects (name, key, class, oid, body) AS (
   SELECT proname, proname || '(', tableoid, oid, concat_ws(';',
       CASE (SELECT lanname FROM pg_language l WHERE l.oid = prolang)
@@ -154,10 +157,13 @@ WITH builtin AS (
     UNION ALL SELECT tableoid, oid, {_deparse("pg_get_expr(conbin, 0)", "conbin")}
       FROM pg_constraint WHERE contypid = t.oid
   ) AS part WHERE typname = ANY ($1::name[]) AND t.oid::int8 >= 16384 AND typtype IN ('d', 'r', 'm')
+    AND typnamespace NOT IN (TABLE temporary)
   UNION ALL SELECT '', * FROM (
     SELECT ' ' || oprname, tableoid, oid, (SELECT call FROM builtin b WHERE b.oid = oprcode) FROM pg_operator
+      WHERE oprnamespace NOT IN (TABLE temporary)
     UNION ALL SELECT coalesce(typname::text, ''), k.tableoid, k.oid, (SELECT call FROM builtin b WHERE b.oid = castfunc)
       FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid::int8 >= 16384
+      WHERE NOT EXISTS (SELECT FROM pg_type WHERE oid IN (castsource, casttarget) AND typnamespace IN (TABLE temporary))
     UNION ALL SELECT unnest('{{create,alter,drop,grant,revoke,refresh}}'::text[]), tableoid, oid, NULL
       FROM pg_event_trigger WHERE evtname <> 'holdfast_subscriptions'
   ) AS unnamed WHERE oid >= 16384 AND '' = ANY ($1::name[])

@@ -73,9 +73,8 @@ UNION ALL SELECT '', relname, '', 'holdfast_required' FROM pg_class
 UNION ALL SELECT relname, relname, '', 'holdfast_required' FROM relations WHERE relkind NOT IN ('r', 'p', 'v', 'm', 'c')
 UNION ALL SELECT relname, relname, (SELECT relname FROM pg_class WHERE oid = inhrelid), ''
   FROM relations c JOIN pg_inherits ON inhparent = c.oid
-UNION ALL SELECT proname, proname || '(', '', 'holdfast_required' FROM pg_proc p
-  WHERE proname = ANY ($1) AND oid::int8 >= 16384 AND provolatile <> 'i'
-    AND prolang NOT IN (SELECT oid FROM pg_language WHERE lanname IN ('sql', 'plpgsql'))
+UNION ALL SELECT proname, proname || '(', '', 'holdfast_required' FROM routines p
+  WHERE provolatile <> 'i' AND prolang NOT IN (SELECT oid FROM pg_language WHERE lanname IN ('sql', 'plpgsql'))
     AND NOT EXISTS (SELECT FROM pg_depend JOIN pg_extension e ON e.oid = refobjid
       WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e' AND extname = ANY ('{{{LOCAL_EXTENSIONS}}}'))
 UNION ALL SELECT name, key, '', 'holdfast_required' FROM objects

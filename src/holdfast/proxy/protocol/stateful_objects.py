@@ -260,16 +260,19 @@ def _rate_statement(statement: Statement, hazards: Hazards, is_known: bool) -> t
     risk = hazards.rate(_STRING.sub(b"", code), text)
     if call_risk:  # `effects` pins the session for these calls
         risk = max(risk, call_risk if call_risk is StateChangeRisk.OPAQUE else StateChangeRisk.POSSIBLE)
+    # The catalog cache omits temporary objects, so their definition counts as their use.
+    is_temporary = statement.word(0) == "create" and _TEMPORARY.search(code) is not None
+    is_routine = statement.word(0) == "create" and statement.has_word("function", "procedure")
     # A routine that is created, called and dropped in one transaction never appears in the catalog.
-    if statement.word(0) == "create" and statement.has_word("function", "procedure"):
+    if is_routine:
         risk = max(risk, min(StateChangeRisk.POSSIBLE, _scan_body(body, settings)))
-    if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code:
+    if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code or (is_temporary and is_routine):
         risk = max(risk, StateChangeRisk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
     elif risk:  # an argument may become part of dynamic SQL
         _scan_body(body, settings)
     head = {statement.word(index) for index in range(1, 4)}
     runs_query = not head.isdisjoint(("table", "materialized")) and statement.has_word("select")
-    if statement.word(0) in _DEFINITIONS and not (statement.word(0) == "create" and runs_query):
+    if statement.word(0) in _DEFINITIONS and not (statement.word(0) == "create" and runs_query) and not is_temporary:
         risk = min(risk, StateChangeRisk.POSSIBLE)
     return risk, settings
 
