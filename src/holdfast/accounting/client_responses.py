@@ -6,7 +6,7 @@ See docs/internals/decisions/2027-01-01-client-responses.md.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
@@ -23,12 +23,16 @@ from holdfast.core.model.client_response import (
     InterruptedCommits,
     build_answer_key,
 )
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, parse_commit_time_ms
 from holdfast.core.model.quoting import format_name
+from holdfast.dcs.event_order import find_subpartition
+from holdfast.dcs.interface import MAX_EVENTS
 
 _CLOCK_SKEW_MS: Final = 1000
 """Difference between two hosts' clocks that ``holdfast check setup`` accepts."""
+_PROXY_EVIDENCE: Final = (INTERRUPTED_EVENT, "durability.weakened")
 
 _Record = TypeVar("_Record", InterruptedCommits, AbsentAnswers)
 
@@ -54,8 +58,7 @@ class _EpochEvidence:
 
     def __init__(self, epoch: int, lost: Sequence[LostTransaction], events: Sequence[Event]) -> None:
         self._epoch = epoch
-        # The oldest events are trimmed first. A weakening can be recorded for an epoch that has already ended.
-        self._is_complete = any(0 < e.epoch <= epoch and e.kind != "durability.weakened" for e in events)
+        self._is_complete = _reaches_back(events, epoch)
         self._is_complete &= not any(_is_rebuild(e) and e.epoch > epoch + 1 for e in events)
         self._answered: set[str] = set()
         for answers in self._read(events, ANSWERED_EVENT, AbsentAnswers):
@@ -79,6 +82,8 @@ class _EpochEvidence:
 
         later = [e for e in events if e.epoch > epoch]
         successor = min((e.epoch for e in later if e.kind == "epoch.serving"), default=epoch)
+        limited = (e for e in events if e.kind == "events.limited" and epoch <= e.epoch <= successor)
+        self._is_complete &= not any(e.detail.get("limited_kind") in _PROXY_EVIDENCE for e in limited)
         self._is_successor_local = successor > epoch and not any(
             e.kind in ("region.fenced", "region.demoted") and epoch <= e.epoch < successor for e in events
         )
@@ -127,6 +132,16 @@ class _EpochEvidence:
         if must_wait and self._has_lost_proxy:
             return ClientResponse.AWAITED_QUORUM
         return ClientResponse.POSSIBLY_COMMITTED
+
+
+def _reaches_back(events: Sequence[Event], epoch: int) -> bool:
+    """Return whether the partitions with evidence still have ``epoch``. Each loses its oldest events first."""
+    evidence = [e for e in events if not find_subpartition(e)]
+    sizes = Counter(e.source.startswith(PROXY_SOURCE_PREFIX) for e in evidence)
+    # A weakening can be recorded for an epoch that has already ended.
+    early = (e for e in evidence if 0 < e.epoch <= epoch and e.kind != "durability.weakened")
+    reaching = {e.source.startswith(PROXY_SOURCE_PREFIX) for e in early}
+    return bool(reaching) and all(is_proxy in reaching or size < MAX_EVENTS for is_proxy, size in sizes.items())
 
 
 def _is_rebuild(event: Event) -> bool:

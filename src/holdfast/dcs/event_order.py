@@ -22,10 +22,14 @@ def choose_partition(keys: DcsKeys, event: Event) -> str:
     A digit follows the prefix, which separates a partition's keys from those of the partitions below it.
     """
     is_from_proxy = event.source.startswith(PROXY_SOURCE_PREFIX)
-    prefix = keys.proxy_events if is_from_proxy else keys.events
+    return (keys.proxy_events if is_from_proxy else keys.events) + find_subpartition(event)
+
+
+def find_subpartition(event: Event) -> str:
+    """Return the end of the partition's prefix, which is empty for the main partitions of agents and proxies."""
     if event.is_audited:
-        return f"{prefix}audit/"
-    return f"{prefix}workload/" if event.kind.startswith(_WORKLOAD_KINDS) else prefix
+        return "audit/"
+    return "workload/" if event.kind.startswith(_WORKLOAD_KINDS) else ""
 
 
 class AppendNumbers:

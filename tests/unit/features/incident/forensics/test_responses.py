@@ -11,9 +11,11 @@ from holdfast.accounting.client_responses import classify_responses
 from holdfast.accounting.loss_proof import assess_losses, describe_lost_commits
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse, build_answer_key
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransaction
 from holdfast.core.model.lsn import Lsn
+from holdfast.dcs.interface import MAX_EVENTS
 from holdfast.features.incident.lost.salvage.selection import Selection
 from holdfast.features.incident.reconcile.rules import LostChange, RowImage, classify_entry, classify_lost_changes
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit, InterruptedCommitLog
@@ -147,3 +149,26 @@ def test_only_untracked_commits_selected_by_default_get_a_warning() -> None:
     (warning,) = selection.list_warnings(classify_responses([lost], [*FAILOVER, WEAKENED]))
     assert warning.endswith("--exclude 1")
     assert selection.list_warnings(classify_responses([lost], [*FAILOVER, LOST_PROXY])) == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "epoch", "expected"),
+    [
+        (INTERRUPTED_EVENT, 1, "not_recorded"),
+        (INTERRUPTED_EVENT, 2, "not_recorded"),
+        (INTERRUPTED_EVENT, 3, "possibly_committed"),
+        ("durability.weakened", 1, "not_recorded"),
+        ("session.ended", 1, "possibly_committed"),
+    ],
+)
+def test_omitted_events_leave_the_response_unknown(kind: str, epoch: int, expected: str) -> None:
+    limited = Event(3, "proxy", "events.limited", epoch, None, {"limited_kind": kind})
+    assert classify([*ASYNC_FAILOVER, limited], TRACKED) == [expected]
+
+
+def test_old_event_of_another_partition_does_not_show_that_nothing_was_trimmed() -> None:
+    audited = Event(0, "n1", "policy.changed", 1, None, {"author": "root"})
+    assert classify([audited, *ASYNC_FAILOVER[1:]], TRACKED) == ["not_recorded"]
+    flood = [Event(4, f"{PROXY_SOURCE_PREFIX}a", INTERRUPTED_EVENT, 2)] * MAX_EVENTS
+    assert classify([*ASYNC_FAILOVER, *flood], TRACKED) == ["not_recorded"]
+    assert classify([*ASYNC_FAILOVER, *flood[1:]], TRACKED) == ["possibly_committed"]
