@@ -40,7 +40,7 @@ _PLAIN_SECRETS = {
 }
 """Exceptions, which must at least be left out of `repr`."""
 _PUBLIC_URLS = {
-    # A validator refuses a password.
+    # A validator removes a password.
     "ClientApiSettings.urls",
     "DcsSettings.endpoints",
     # Written by `holdfast init`.
@@ -67,7 +67,7 @@ def test_fields_for_secrets_have_the_type_secret() -> None:
     assert [name for name, is_hidden in found.items() if not is_hidden] == []
 
 
-def test_urls_in_settings_are_secret_or_refuse_a_password_and_commands_are_hidden() -> None:
+def test_urls_in_settings_are_secret_or_lose_their_password_and_commands_are_hidden() -> None:
     fields = [field[1:] for field in list_text_fields() if field[0].endswith("/settings.py")]
     urls = {f"{model}.{name}" for model, name, _ in fields if _URL_NAME.search(name)}
     assert urls == _PUBLIC_URLS, "use SecretUrl or PublicUrl"

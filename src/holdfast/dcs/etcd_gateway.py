@@ -8,6 +8,7 @@ requests and end its watches, instead of staying silent in a minority partition.
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import errno
 import json
@@ -18,6 +19,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import unquote_to_bytes
 
 import aiohttp
 import structlog
@@ -369,6 +371,9 @@ class EtcdGateway:
                 ssl=self._ssl if self._ssl is not None else True,
             )
             self._session = aiohttp.ClientSession(connector=connector)
+            if (credentials := self._settings.basic_auth) is not None:
+                encoded = base64.b64encode(unquote_to_bytes(credentials.get_secret_value()))
+                self._session.headers["Authorization"] = f"Basic {encoded.decode()}"
         return self._session
 
     async def _post_authenticated(self, endpoint: str, path: str, body: JsonObject) -> JsonObject:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import base64
 import pickle
 
 import pytest
 from aiohttp import test_utils, web
 
 from holdfast.agent.hooks import RoleChange, RoleChangeHooks
-from holdfast.core.config.settings import HookSettings, NodeSettings, WebhookSettings, parse_settings
+from holdfast.core.config.settings import DcsSettings, HookSettings, NodeSettings, WebhookSettings, parse_settings
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.secret import REVEAL, Secret
+from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.event_log import EventLog
+from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.redaction import redact_configuration, redact_text
 from holdfast_lab.memory_dcs import MemoryDcs
 
@@ -34,16 +37,37 @@ def test_secret_is_shown_only_on_request() -> None:
         ("hooks", "webhooks", '[{ url = "host/canary" }]'),
         ("hooks", "webhooks", f'"{URL}"'),
         ("fencing", "command", '"ipmitool -P canary"'),
-        ("dcs", "endpoints", '["http://root:canary@host:2379"]'),
         ("dcs", "endpoints", '["root:canary@host:2379"]'),
-        ("backup", "s3_endpoint", '"https://key:canary@host"'),
-        ("capture", "upload_url", '"ssh://user:canary@host/captures"'),
+        ("backup", "s3_endpoint", '"key:canary@host"'),
     ],
 )
 def test_error_does_not_repeat_a_secret(section: str, name: str, value: str) -> None:
     with pytest.raises(ConfigurationError, match=f"setting {section}.{name}") as raised:
         parse_settings(f"[{section}]\n{name} = {value}", NodeSettings, "n1.toml")
     assert "canary" not in str(raised.value)
+
+
+def test_password_in_a_url_that_messages_name_is_removed() -> None:
+    capture = CaptureSettings(upload_url="ssh://user:can@ary@host/a:b@c", s3_endpoint="https://key:canary@host:1")
+    assert (capture.upload_url, capture.s3_endpoint) == ("ssh://user@host/a:b@c", "https://key@host:1")
+
+
+async def test_password_in_an_endpoint_is_hidden_and_still_sent() -> None:
+    received = []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        received.append(request.headers.get("Authorization"))
+        return web.Response(status=503)
+
+    async with test_utils.RawTestServer(handle) as server:
+        given = DcsSettings(endpoints=(f"http://ops:canary%21@127.0.0.1:{server.port}",))
+        settings = DcsSettings.model_validate(given.model_dump(mode="json", exclude_unset=True, context=REVEAL))
+        dcs = EtcdDcs(settings, "main", Timeouts())
+        with pytest.raises(HoldfastError) as raised:
+            await dcs.read_events()
+        await dcs.close()
+    assert set(received) == {f"Basic {base64.b64encode(b'ops:canary!').decode()}"}
+    assert "canary" not in f"{raised.value} {settings} {settings.model_dump_json()}"
 
 
 async def test_events_of_hooks_do_not_show_urls() -> None:

@@ -23,11 +23,11 @@ from holdfast.core.config.validation import (
     SecretUrl,
     Section,
     format_validation_error,
-    refuse_url_password,
     suggest_setting,
 )
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.secret import Secret
 from holdfast.core.model.topology import DNS_NAME, ClusterTopology
 
 if TYPE_CHECKING:
@@ -48,15 +48,16 @@ _INITDB_OPTIONS = (
 _LOOPBACK_BY_WILDCARD = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
-_MAY_HOLD_SECRET = re.compile(r"command|on_role_change|webhooks|endpoint|url|^postgres\.(hba|parameters)")
+_MAY_HOLD_SECRET = re.compile(r"command|on_role_change|webhooks|endpoint|url|basic_auth|^postgres\.(hba|parameters)")
 """The settings whose invalid values are not repeated in an error message."""
+_URL_USER = re.compile(r"(?<=://)([^/]*)@")
 
 
 def _normalize_urls(urls: tuple[str, ...], example: str) -> tuple[str, ...]:
     for url in urls:
         if not url.startswith(("http://", "https://")):
             raise ValueError(f"should be a URL such as {example}")
-    return tuple(refuse_url_password(url).rstrip("/") for url in urls)
+    return tuple(_URL_USER.sub("", url, count=1).rstrip("/") for url in urls)
 
 
 class TlsSettings(Section):
@@ -176,6 +177,18 @@ class DcsSettings(SecuredSection):
     """File with the password of the read-only etcd user `holdfast_reader`, which `enable_auth` then creates too."""
     proxy_password_file: Path | None = None
     """Likewise for the user `holdfast_proxy`, which can write only the keys that proxies maintain."""
+    basic_auth: Secret | None = None
+    """`USER:PASSWORD`, URL-encoded, for a reverse proxy in front of etcd. Default: that of a URL in `endpoints`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _extract_basic_auth(cls, values: object) -> object:
+        """Keep the credentials that `_normalize_urls` removes, because messages name the endpoints."""
+        if isinstance(values, dict) and isinstance(urls := values.get("endpoints"), list | tuple):
+            found = next(filter(None, (_URL_USER.search(str(url)) for url in urls)), None)
+            if found is not None:
+                return {"basic_auth": found[1], **values}
+        return values
 
     @model_validator(mode="after")
     def _validate_enable_auth(self) -> Self:

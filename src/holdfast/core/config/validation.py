@@ -52,11 +52,9 @@ _BOUND_MESSAGES: Final = {
 }
 
 
-def refuse_url_password(url: str) -> str:
-    """Return a URL that messages and reports may show. Raises `ValueError` if it has a password."""
-    if re.match(r"\w+://[^/:]*:[^/]*@", url):
-        raise ValueError("should be a URL without a password, because messages show it: use a file for the secret")
-    return url
+def _remove_password(url: str) -> str:
+    """Return a URL that messages and reports may show. Neither ssh nor S3 uses a password in it."""
+    return re.sub(r"\A(\w+://[^/:]*):[^/]*@", r"\1@", url)
 
 
 def _require_http(url: Secret) -> Secret:
@@ -65,7 +63,7 @@ def _require_http(url: Secret) -> Secret:
     return url
 
 
-PublicUrl = Annotated[str, AfterValidator(refuse_url_password)]
+PublicUrl = Annotated[str, AfterValidator(_remove_password)]
 SecretUrl = Annotated[Secret, AfterValidator(_require_http)]
 """An HTTP URL that may have a password, or a secret in its path or query."""
 
