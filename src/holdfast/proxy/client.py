@@ -80,6 +80,8 @@ _Result = TypeVar("_Result")
 _ENABLE_HINT = "Run ENABLE in the admin console (database pgbouncer) to accept clients again."
 _CHANNEL_BINDING_HINT = "An intermediary terminates TLS. If that is intended, connect with channel_binding=disable."
 _SHUTTING_DOWN = m.fatal("57P01", "the proxy is shutting down", hint="Connect again.")
+_UNUSED_BUFFER = bytearray()
+"""Shared by the clients that have a session, which receives all their input."""
 _APPLICATION_NAME = "application_name"
 """Left out of the parameter cache key, because it differs between otherwise identical clients."""
 
@@ -869,9 +871,9 @@ class ProxyClient(asyncio.Protocol):
         self.session = session
         if isinstance(self._transport, SocketTransport):
             self._transport.socket.data_callback = session.on_client_data
-        if self._buffer:
-            data = bytes(self._buffer)
-            self._buffer.clear()
+        data = bytes(self._buffer)
+        self._buffer = _UNUSED_BUFFER
+        if data:
             session.on_client_data(data)
 
 

@@ -58,10 +58,10 @@ async def test_read_that_failed_on_standby_counts_as_possible_write(harness: Rou
 
 
 async def test_read_whose_token_wait_failed_counts_as_possible_write(harness: RoutedHarness) -> None:
-    harness.session.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:F/0'"
+    harness.session.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:F/0'"}
     assert await harness.ask(m.query("select 1 from hidden")) is None
     harness.sampled()
-    del harness.session.state.proxy_settings["holdfast.wait_for"]
+    harness.session.state.proxy_settings = {}
     (waiting,) = [task for task in [harness.session._wait_task] if task is not None]
     harness.standby.connection.abort("gone")
     harness.sampled()
@@ -71,7 +71,7 @@ async def test_read_whose_token_wait_failed_counts_as_possible_write(harness: Ro
 
 
 async def test_read_quarantined_during_token_wait_goes_to_primary(harness: RoutedHarness) -> None:
-    harness.session.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/C8'"
+    harness.session.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:0/C8'"}
     assert await harness.ask(READ) is None
     waiting = harness.session._wait_task
     assert waiting is not None
@@ -216,7 +216,7 @@ async def test_settings_rejected_by_standby_are_not_retried_immediately(harness:
 
 async def test_read_does_not_wait_if_token_is_replayed(harness: RoutedHarness) -> None:
     """A read never waits for the session's own writes to be replayed."""
-    harness.session.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/32'"
+    harness.session.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:0/32'"}
     assert await harness.ask(READ) is harness.standby
     assert await harness.ask(m.query("insert into t")) is harness.primary
     assert await harness.ask(READ) is harness.primary

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Final
 
 from holdfast.core.pgwire import messages as m
@@ -47,6 +48,8 @@ _PINS: Final = {
     b"cursor": PinReason.CURSOR,
 }
 _TRANSACTION_SETTINGS: Final = frozenset(("transaction_isolation", "transaction_read_only", "transaction_deferrable"))
+_NO_SETTINGS: Final[Mapping[str, str]] = MappingProxyType({})
+"""Shared by the sessions, to keep idle ones small."""
 _QUOTED_LISTS: Final = (b"search_path", b"temp_tablespaces", b"local_preload_libraries", b"session_preload_libraries")
 """Parameters for which SET takes each item as a separate value (GUC_LIST_QUOTE)."""
 _LIST_ITEM: Final = re.compile(rb'"((?:[^"]|"")*)"|([^\s,]+)')
@@ -118,7 +121,7 @@ class SessionState(SessionStateBase):
 
     def __init__(self) -> None:
         super().__init__()
-        self.proxy_settings: dict[str, str] = {}
+        self.proxy_settings = _NO_SETTINGS
         """Like `settings`, for the `holdfast.*` parameters. These are not replayed."""
         self.substituted: frozenset[bytes] = EMPTY_SET
         """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
@@ -174,6 +177,9 @@ class SessionState(SessionStateBase):
         self.ddl_count += has_run_ddl
         self.has_run_ddl = False
         return has_run_ddl
+
+    def copy_proxy_settings(self, other: SessionState) -> None:
+        self.proxy_settings = other.proxy_settings
 
     def copy_pins(self, source: SessionState) -> None:
         """Take over the pins of ``source``, with the channels on which it listens."""
@@ -373,7 +379,7 @@ class SessionState(SessionStateBase):
         reported = parse_lsn_token(text)
         current = get_wait_for_token(self.proxy_settings, login.parameters)
         if reported is not None and (current is None or reported > current):
-            self.proxy_settings[WAIT_FOR] = f"SET {WAIT_FOR} = '{reported[0]}:{reported[1]}'"
+            self.proxy_settings = {**self.proxy_settings, WAIT_FOR: f"SET {WAIT_FOR} = '{reported[0]}:{reported[1]}'"}
 
     def on_connection_lost(self) -> None:
         self._uncommitted.clear()
@@ -402,8 +408,10 @@ class SessionState(SessionStateBase):
         match effect.kind:
             case EffectKind.SET:
                 self._unset(effect.key)
-                target = self.proxy_settings if effect.key.startswith(SETTING_PREFIX) else self.settings
-                target[effect.key] = effect.sql
+                if effect.key.startswith(SETTING_PREFIX):
+                    self.proxy_settings = {**self.proxy_settings, effect.key: effect.sql}
+                else:
+                    self.settings[effect.key] = effect.sql
                 if effect.key == "datestyle":
                     self.pin(PinReason.DATE_STYLE)
             case EffectKind.RESET:
@@ -414,7 +422,7 @@ class SessionState(SessionStateBase):
                 self.pins -= {PinReason.UNNAMED_SETTING}
                 identity_keys = ("session authorization", "role")
                 self.settings = {key: sql for key, sql in self.settings.items() if key in identity_keys}
-                self.proxy_settings.clear()
+                self.proxy_settings = _NO_SETTINGS
             case EffectKind.PIN if effect.pin is not None:
                 self.pins |= {effect.pin}
                 if effect.pin is PinReason.CURSOR:
@@ -437,14 +445,15 @@ class SessionState(SessionStateBase):
             case EffectKind.DISCARD_ALL:
                 self.has_reset_application_name = True
                 self.settings.clear()
-                self.proxy_settings.clear()
+                self.proxy_settings = _NO_SETTINGS
                 self.pins = self._cursors = EMPTY_SET
                 self._drop_prepared(filter(None, list(self.prepared)))  # except the unnamed statement
                 self._get_dropped().is_all = True
 
     def _unset(self, key: str) -> None:
         self.settings.pop(key, None)
-        self.proxy_settings.pop(key, None)
+        if key in self.proxy_settings:
+            self.proxy_settings = {name: sql for name, sql in self.proxy_settings.items() if name != key}
         if key == "session authorization":  # this also resets the role
             self.settings.pop("role", None)
 

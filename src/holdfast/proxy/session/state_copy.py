@@ -12,7 +12,7 @@ def copy_session_state(source: Session, target: Session) -> None:
     state.settings.update(source.state.settings)
     for sql in state.settings.values():
         target.requests.add_commit_flags(scan_settings(sql.encode("latin-1")))
-    state.proxy_settings.update(source.state.proxy_settings)
+    state.copy_proxy_settings(source.state)
     target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
     state.mark_outdated(source.state.outdated)
     state.copy_pins(source.state)
