@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.core.model.crash import BackendEvidence
-from holdfast.core.sql.fingerprint import fingerprint
 
 MIB: Final = 1 << 20
 LARGE_BYTES: Final = 64 * MIB
@@ -25,12 +24,10 @@ EXIT_WINDOW_MS: Final = 500
 # LogChildExit() in postmaster.c. PostgreSQL 18 says "client backend" instead of "server process".
 _CHILD_EXIT: Final = re.compile(
     r"^(?!\t)(?P<prefix>(?:(?!:  ).)*):  (?:00000: )?(?P<process>[^(\n]*) \(PID (?P<pid>\d{1,10})\) "
-    r"(?P<how>was terminated by signal (?P<signal>\d+)|exited with exit code (?P<code>\d+)).*\n"
-    r"(?:(?!\t)(?:(?!:  ).)*DETAIL:  Failed process was running: (?P<statement>.*(?:\n\t.*)*))?",
+    r"(?P<how>was terminated by signal (?P<signal>\d+)|exited with exit code (?P<code>\d+)).*\n",
     re.MULTILINE,
 )
 _BACKENDS: Final = ("server process", "client backend")
-_PARALLEL_WORKER: Final = 'background worker "parallel worker"'
 _PREFIX_PID: Final = re.compile(r"\[(\d+)\]")
 _STORAGE_PANIC: Final = re.compile(r"PANIC:  (?:\w{5}: )?could not ")
 _POSTMASTER_SURVIVED: Final = re.compile("shutting down because|abnormal database system shutdown")
@@ -40,7 +37,9 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
     """Return the backend whose death the postmaster logged as the cause of the crash, if any.
 
     ``log`` is the end of the log of a server that has crashed, written with ``lc_messages = C``. The postmaster reports
-    only the first process that fails. A client can add a report but cannot remove that one, so several mean nothing.
+    only the first process that fails. A client can add a report, so several mean nothing.
+
+    The report of a parallel worker names no session, and its statement may imitate that of another role.
     """
     has_prefix = f"[{postmaster_pid}]" in log
     reports = []
@@ -53,20 +52,13 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
     if len(reports) != 1:
         return None
     (match,) = reports
-    is_worker = match["process"] == _PARALLEL_WORKER
-    if not (is_worker or match["process"] in _BACKENDS) or match["code"] in ("1", "2"):
+    if match["process"] not in _BACKENDS or match["code"] in ("1", "2"):
         return None
     if match["signal"] == "6" and _STORAGE_PANIC.search(log, 0, match.start()):
         return None  # a full or failed disk aborts the next backend that writes
     if match["signal"] == "9" and not _POSTMASTER_SURVIVED.search(log, match.end()):
         return None  # the whole server was killed, and this backend happened to be first
-    statement = match["statement"] if is_worker else None
-    return BackendEvidence(
-        int(match["pid"]),
-        "quarantine.crashed",
-        f"{'parallel worker' if is_worker else 'backend'} {match['pid']} {match['how']}",
-        fingerprint(statement.encode()).id if statement else None,
-    )
+    return BackendEvidence(int(match["pid"]), "quarantine.crashed", f"backend {match['pid']} {match['how']}")
 
 
 @dataclass(slots=True)
@@ -125,6 +117,6 @@ def combine_evidence(logged: BackendEvidence | None, by_memory: BackendEvidence 
     """Return the logged evidence if there is any, with the memory use if the OOM killer ended the largest backend."""
     if logged is None or by_memory is None:
         return logged or by_memory
-    is_largest = logged.pid == by_memory.pid or logged.fingerprint is not None  # a worker counts toward its leader
+    is_largest = logged.pid == by_memory.pid
     is_killed = logged.detail.endswith("signal 9")
     return replace(logged, memory_bytes=by_memory.memory_bytes) if is_largest and is_killed else logged

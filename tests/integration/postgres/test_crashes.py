@@ -27,7 +27,7 @@ SLEEP = "SELECT pg_sleep(600)\n  FROM pg_class"
 
 
 @pytest.mark.parametrize("victim", ["client backend", "parallel worker", "checkpointer"])
-async def test_crash_is_attributed_only_to_a_process_that_executed_a_statement(lab: Lab, victim: str) -> None:
+async def test_crash_is_attributed_only_to_the_backend_of_a_client(lab: Lab, victim: str) -> None:
     server = await lab.primary("a")
     evidence = asyncio.create_task(server.crashes.wait_for_evidence())
     client, observer = await lab.connect("a"), await lab.connect("a")
@@ -42,8 +42,7 @@ async def test_crash_is_attributed_only_to_a_process_that_executed_a_statement(l
     os.kill(pid, signal.SIGSEGV)
     crash = await evidence
     await asyncio.gather(running, return_exceptions=True)
-    expected = {"client backend": (pid, None), "parallel worker": (pid, fingerprint(SLEEP.encode()).id)}
-    assert (None if crash is None else (crash.pid, crash.fingerprint)) == expected.get(victim)
+    assert (None if crash is None else crash.pid) == (pid if victim == "client backend" else None)
 
 
 @pytest.mark.parametrize(

@@ -217,7 +217,8 @@ async def test_session_without_connection_uses_no_quota(cluster: Cluster, shared
                 lambda: not any(pool.open_count for pool in endpoint(cluster).pools if pool.key.database == "app")
             )
             held = asyncio.create_task(fetch(stuck, "select 2"))
-            await until(lambda: endpoint(cluster).held_count == 1)
+            limit_errors = endpoint(cluster).databases.get("app").connection_limit_errors
+            await until(lambda: endpoint(cluster).held_count == 1 if why == "paused" else bool(limit_errors))
             assert await fetch(other, "select 1") == 1
         finally:
             shared_primary.query("alter database app connection limit -1")

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
+import signal
 from collections.abc import AsyncIterator
 from typing import Any
 
 import psycopg
 import pytest
 
+from holdfast.core.model.crash import BackendEvidence, CrashReport
 from holdfast.core.model.quarantine import QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
@@ -72,6 +75,25 @@ async def test_failing_logins_of_a_role_are_no_failure_of_the_server(
     await until(lambda: endpoint.counters.servers_refused > refused_count)
     assert endpoint.can_serve()
     assert endpoint.breakers.opened_count == opened_count
+    await until(lambda: endpoint.counters.servers_refused > refused_count + 1)
+    assert not endpoint.held_count
+    assert not endpoint.admission.is_server_unavailable()
+
+
+async def test_statement_at_the_connection_limit_of_its_role_is_no_outage(
+    cluster: Cluster, server: Server, logins: list[asyncio.Task[Any]]
+) -> None:
+    endpoint = await start(cluster, pool_mode="transaction")
+    async with await cluster.connect(**MALLORY) as first, await cluster.connect(**MALLORY) as second:
+        await first.execute("begin")
+        await until(lambda: server.query("select count(*) from pg_stat_activity where usename = 'mallory'") == [(1,)])
+        server.query("alter role mallory connection limit 1")
+        refused_count = endpoint.counters.servers_refused
+        logins.append(asyncio.create_task(fetch(second, "select 1")))
+        await until(lambda: endpoint.counters.servers_refused > refused_count + 1)
+        assert not endpoint.held_count
+        await first.execute("commit")
+        assert await logins[0] == 1
 
 
 @pytest.mark.parametrize("sqlstate", ["57P01", "57P02", "57P03", "53300", "25006", "08006", "XX000"])
@@ -133,6 +155,26 @@ async def test_crash_of_a_look_alike_does_not_ban_the_statement_of_another_role(
         await other.execute("select pg_sleep(0)")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded):
             await mallory.execute("select pg_sleep(0)")
+
+
+@pytest.mark.parametrize("is_guilty", [False, True])
+async def test_report_of_a_crash_does_not_apply_to_a_backend_that_the_postmaster_ended(
+    cluster: Cluster, server: Server, is_guilty: bool
+) -> None:
+    endpoint = await start(cluster)
+    statements = ["select pg_sleep(600)", "select pg_sleep(600), 1"]
+    clients = [await cluster.connect(), await cluster.connect(**MALLORY)]
+    await clients[1].execute("do $$ begin raise warning sqlstate '57P02' using message = 'Rquickdie'; end $$")
+    running = [asyncio.create_task(fetch(client, sql)) for client, sql in zip(clients, statements, strict=True)]
+    pids = [await find_backend(server, sql) for sql in statements]
+    os.kill(pids[1], signal.SIGKILL)
+    await until(lambda: endpoint.counters.servers_lost >= 2)
+    evidence = BackendEvidence(pids[is_guilty], "quarantine.crashed", "")
+    endpoint.quarantine.on_crash_report(CrashReport("crash", server.name, evidence))
+    assert len(endpoint.quarantine.status()) == is_guilty
+    await cancel_and_wait(*running)
+    for client in clients:
+        await client.close()
 
 
 async def test_own_commit_token_does_not_reveal_that_of_another_role(cluster: Cluster, server: Server) -> None:

@@ -17,7 +17,7 @@ class BackendEvidence:
     detail: str
     """The observation, for the operator. It contains no statement text."""
     fingerprint: str | None = None
-    """The statement of a crashed parallel worker, whose process ID no proxy knows."""
+    """Ignored. Version 0.3.0 reports the statement of a crashed parallel worker here."""
     memory_bytes: int | None = None
     """If memory caused the crash, the private memory of this backend and of the others that were still growing."""
 

@@ -99,12 +99,11 @@ class _LostStatement:
     sql: bytes
     began_ms: float
     lost_ms: float
+    has_quit: bool
 
     def matches(self, report: CrashReport) -> bool:
-        if self.target.node != report.node:
-            return False
-        expected_id = report.backend.fingerprint
-        return self.pid == report.backend.pid if expected_id is None else fingerprint(self.sql).id == expected_id
+        is_refuted = self.has_quit and report.backend.rule == "quarantine.crashed"  # the log can be forged
+        return (self.target.node, self.pid) == (report.node, report.backend.pid) and not is_refuted
 
 
 class Quarantine(OptionalFeature):
@@ -302,7 +301,7 @@ class Quarantine(OptionalFeature):
                 _admit(permit, entry, is_executed=permit.is_executed)
                 _resolve_waiter(permit, None)
 
-    def record_lost_statement(self, target: ServerTarget, pid: int, permit: Permit) -> None:
+    def record_lost_statement(self, target: ServerTarget, pid: int, permit: Permit, has_quit: bool) -> None:
         """Remember the statement that backend ``pid`` was executing when its connection was lost."""
         holder: PermitHolder | None = permit.holder
         running = holder.get_running_statement() if holder is not None else None
@@ -310,7 +309,9 @@ class Quarantine(OptionalFeature):
             return
         login = truncate_name(holder.login.user), truncate_name(holder.login.database)
         # One byte more than a fingerprint reads, so that it still sees that the text was longer.
-        statement = _LostStatement(target, pid, login, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms())
+        statement = _LostStatement(
+            target, pid, login, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms(), has_quit
+        )
         self._lost_statements.append(statement)
         for entry in self._entries.values():  # an agent may have terminated the backend at its memory limit
             is_limited = entry.query.memory_bytes and entry.probation.in_flight

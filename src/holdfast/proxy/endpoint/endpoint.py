@@ -151,7 +151,7 @@ class Endpoint:
     """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
     _connect_slots: ConnectSlots = field(init=False)
-    _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
+    _full_retry_slots: ConnectSlots = field(default_factory=lambda: ConnectSlots(FULL_SERVER_RETRIERS_MAX))
     _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
@@ -423,7 +423,7 @@ class Endpoint:
 
     def record_lost_statement(self, server: ServerConnection, permit: Permit) -> None:
         """Pass the statement of a lost backend to the quarantine."""
-        self.quarantine.record_lost_statement(server.target, server.process_id, permit)
+        self.quarantine.record_lost_statement(server.target, server.process_id, permit, server.backend_state.has_quit)
 
     async def acquire(
         self,
@@ -573,7 +573,7 @@ class Endpoint:
                 raise ServerRefusedError(limit_error.report) from None
             if once:
                 raise
-        async with self._full_retry_slots:
+        async with self._full_retry_slots.use(requester.server_parameters["user"]):
             while True:
                 try:
                     return await self._acquire(requester, hold, once)
@@ -596,9 +596,10 @@ class Endpoint:
             preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
             try:
                 return await self._acquire_with_retry(requester, hold, once, preconnect, pool)
-            except (ServerFullError, CredentialsRefusedError):
+            except (ServerFullError, CredentialsRefusedError) as error:
+                is_full = isinstance(error, ServerFullError) and not (error.shortage.user or error.shortage.database)
                 if not once:
-                    hold.begin()
+                    hold.begin_unless(not is_full)
                 raise
             finally:
                 preconnect.discard()
@@ -617,7 +618,7 @@ class Endpoint:
                 raise ServerUnavailableError(self._last_connect_error)
             if pool is not None and requester.server is None and pool.peek() is not None:
                 raise _ConnectionReleasedError
-            hold.begin()
+            hold.begin_unless(self.can_serve() and self.has_reachable_target())
             if self.routing.version != version:
                 continue
             # A walsender that starts on a standby keeps a standby's behavior in parts.

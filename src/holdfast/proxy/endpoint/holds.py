@@ -102,6 +102,13 @@ class StatementHold:
         self._endpoint.counters.record_hold_start(self._traffic_class)
         self._requester.on_hold_started()
 
+    def begin_unless(self, concerns_login_only: bool) -> None:
+        """Like `begin`, but do not count a wait that concerns one login, because any hold counts as an outage."""
+        if concerns_login_only:
+            self._requester.on_hold_started()
+        else:
+            self.begin()
+
     @property
     def is_held(self) -> bool:
         return self._is_held

@@ -107,6 +107,7 @@ class _OrphanedStatement:
 
     def on_server_data(self, data: bytes) -> None:
         if self._is_async_message(data):
+            self.server.backend_state.record_notices(data)
             return
         self.server.drop()
         self._on_end(self, completed=True)

@@ -332,6 +332,8 @@ class ResponseTracker:
             self.abandon_reason = "the wait for synchronous replication was interrupted"
             self.is_commit_unconfirmed = True
             self.fatal = None
+        else:
+            self._backend.record_notices(body)
         return self.abandon_reason is not None
 
     def _translate_notification(self, message: bytes) -> bytes:

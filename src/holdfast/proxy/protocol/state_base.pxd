@@ -12,6 +12,7 @@ cdef class BackendState:
     cdef public dict prepared
     cdef public bint has_own_sequences
     cdef public double unchecked_s
+    cdef public bint has_quit
 
 
 cdef class SessionStateBase:

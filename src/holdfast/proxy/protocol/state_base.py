@@ -27,6 +27,13 @@ class BackendState:
         """True if the sequence values were discarded since the connection last returned to its pool."""
         self.unchecked_s = 0.0
         """Monotonic time of the last transaction that was not followed by a catalog check; 0 if there was none."""
+        self.has_quit = False
+        """True if the backend has reported that the postmaster ends it. It then did not crash itself."""
+
+    def record_notices(self, data: bytes) -> None:
+        """Look for the last warning of a backend by its routine, which a user cannot choose."""
+        if b"\0Rquickdie\0" in data:
+            self.has_quit = True
 
     def record_settings(self, settings: dict[str, str], application_name: str) -> None:
         self.application_name = application_name
