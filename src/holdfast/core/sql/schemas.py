@@ -6,17 +6,20 @@ With `SAFE_SEARCH_PATH`, only a qualified name can reach an object that a user h
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final
 
 from holdfast.core.sql.lexer import Reading, SpanKind, Statement, scan, split_standard, unquote
 
 _NAME: Final = rb'(?:"[^"]*+"|[a-z_\x80-\xff][\w$\x80-\xff]*+)'
-_DOTTED_NAME: Final = re.compile(
-    rb"(?:\b(?:distinct|epoch)\s++from\b\s*+|(?P<parameter_follows>\b(?:show|reset|set(?:\s++local)?)\s++)"
-    rb"|(?P<object_follows>::|\boperator\s*+\(|\b(?:analyze|copy|from|into|join|table|update)\b(?:\s++only\b)?)\s*+)?"
-    rb"(?P<first>%b)(?P<rest>(?:\s*+\.\s*+(?P<last>%b)?)*)(?=\s*+(?P<next>.?))" % (_NAME, _NAME)
+_TOKEN: Final = re.compile(
+    rb"(?P<first>%b)(?P<rest>(?:\s*+\.\s*+(?P<last>%b)?)*)(?=\s*+(?P<next>.?))|::|\S" % (_NAME, _NAME)
 )
+_BEFORE_PARAMETER: Final = frozenset(b"set local show reset".split())
+_BEFORE_OBJECT: Final = frozenset(b":: analyze as collate copy into join lateral only operator table update".split())
+_CLAUSES: Final = frozenset(b"; delete group merge order returning select set update values window".split())
+"""Tokens that end a list of tables, or after which FROM or USING begins one. In EXTRACT and the like, it does not."""
 _IMPLICIT_ALIASES: Final = frozenset({"excluded"})
 
 _FIXED_SCHEMA: Final = re.compile(r"pg_catalog|pg_temp|holdfast(_upgrade|_import)?")
@@ -45,20 +48,40 @@ def list_schemas(sql: bytes) -> set[str]:
     schemas = set()
     qualifiers = set()
     aliases = set(_IMPLICIT_ALIASES)
-    for match in _DOTTED_NAME.finditer(Reading(sql).code):
+    for match, is_object in _list_names(Reading(sql).code):
         name = _read_name(sql, *match.span("first"))
         if not match["rest"]:
             aliases.add(name)
-            continue
-        if match["parameter_follows"]:
-            continue
-        if match["last"]:
-            aliases.add(_read_name(sql, *match.span("last")))
-        if match["object_follows"] or match["next"] in (b"(", b"'") or match["rest"].count(b".") > 1:
+        elif is_object or match["next"] in (b"(", b"'") or match["rest"].count(b".") > 1:
             schemas.add(name)
         else:
             qualifiers.add(name)
+        if match["last"]:
+            aliases.add(_read_name(sql, *match.span("last")))
     return schemas | (qualifiers - aliases)
+
+
+def _list_names(code: bytes) -> Iterator[tuple[re.Match[bytes], bool]]:
+    """Yield each name except those of parameters, and whether it stands where a column cannot."""
+    clauses = [b""]  # the keyword of the current list at each depth of brackets
+    previous = b""
+    is_object = False
+    for match in _TOKEN.finditer(code):
+        token = match.group()
+        if match["first"] and previous not in _BEFORE_PARAMETER:
+            yield match, is_object
+        if token in (b"(", b"["):
+            clauses.append(b"from" if is_object and previous != b"as" else b"")
+        elif token in (b")", b"]") and len(clauses) > 1:
+            clauses.pop()
+        elif token in _CLAUSES:
+            clauses[-1] = token
+        starts_tables = token in (b"from", b"using") and previous != b"distinct" and clauses[-1] not in (b"", b"from")
+        if starts_tables:
+            clauses[-1] = b"from"
+        continues_tables = token in (b",", b"(") and clauses[-1] == b"from"
+        is_object = starts_tables or continues_tables or token in _BEFORE_OBJECT
+        previous = token
 
 
 def _read_name(sql: bytes, start: int, end: int) -> str:

@@ -32,6 +32,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import REPLAY_SETTINGS, IsolatedServer, open_isolated_server
 from holdfast.postgres.programs import ProgramResult, run_executable, run_program
+from holdfast.postgres.schema import OWNERSHIP_CHECKS
 from holdfast.postgres.server_log import read_log_tail
 from holdfast.postgres.session import format_error
 from holdfast.postgres.temporary_directories import kill_programs_in
@@ -243,6 +244,7 @@ class FirstNode(Workspace):
                 notices.append(f"role {role} has another password in the target, so its sessions cannot move")
             secret = session.pgconn.encrypt_password(password.encode(), role.encode(), b"scram-sha-256").decode()
             await session.execute(f"ALTER ROLE {role} PASSWORD {quote_literal(secret)}".encode())
+        await session.execute("; ".join(OWNERSHIP_CHECKS.values()).encode())
         await session.execute(f"DROP ROLE {COPY_ROLE}; TRUNCATE holdfast.epochs, holdfast.heartbeat".encode())
         for database in databases:
             session = await server.connect(database)
