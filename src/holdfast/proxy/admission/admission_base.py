@@ -95,7 +95,7 @@ class SessionUsage:
 
     def is_familiar_with(self, statement_hash: int) -> bool:
         """Return False if the session certainly has not run the statement before."""
-        return bool(self.completed_bits >> (statement_hash % 61) & 1)
+        return bool(self.completed_bits >> ((statement_hash ^ self.salt) % 61) & 1)
 
 
 class StatementCounter:
@@ -172,7 +172,7 @@ class StatementCounter:
         if not usage.completed_bits:
             usage.first_ms = now_ms
         bit = 1  # has 64 bits in the compiled module
-        usage.completed_bits |= bit << (usage.running_hash % 61)
+        usage.completed_bits |= bit << ((usage.running_hash ^ usage.salt) % 61)
         usage.running_hash = -1
         self._running[bucket] -= 1
         self.running_count -= 1
