@@ -163,7 +163,8 @@ async def _build_simulation(fetch: Fetch, index: str) -> list[str]:
         return [
             "SAVEPOINT simulation",
             "SET LOCAL search_path = pg_catalog, pg_temp",
-            f"SELECT {schema}.hypopg_create_index({quote_literal(index)}::pg_catalog.text)",
+            # Without an index, which another function of this name would not create, the plan would prove nothing.
+            f"SELECT 1 / count(indexrelid) FROM {schema}.hypopg_create_index({quote_literal(index)}::text)",
             "ROLLBACK TO simulation",
         ]
     raise PlanUnavailableError("extension hypopg is not installed")

@@ -244,7 +244,7 @@ async def read_table(
         # No lock prevents the exchange of two schemas. With any other relation, this fails before the server analyzes
         # the other clauses, whose constants it would pass to the constraints of that relation's types.
         if array_type is not None:  # a sequence has no row type
-            source += " JOIN (SELECT) AS identity ON true OR array_eq(ARRAY[t.*], $1)"
+            source += ", LATERAL (SELECT WHERE true OR array_eq(ARRAY[t.*], $1)) AS identity"
         query = f"SELECT {select_list} FROM {source} WHERE {condition}"
         if group_by is not None:
             query += f" GROUP BY {group_by}"

@@ -11,6 +11,7 @@ import pytest
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.ha.health_checks import HealthChecks
 from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.health import sample_health
 from holdfast.postgres.server import Server
 from tests.support.ha.builders import TIMEOUTS, observation
@@ -87,7 +88,7 @@ async def test_activity_marker_changes_with_writes_and_reloads_but_not_with_hear
             await server.write_heartbeat(1)
         # The agent's sessions are as invisible as one that ends between two polls.
         for statement in ("CREATE TABLE public.written ()", "SELECT pg_reload_conf()"):
-            await server.instance.get_session("test").fetch(statement)
+            await server.instance.get_session("test").fetch(exempt(statement))
             before = await read_marker(other_than=before)
     async with await lab.connect("a") as client:
         await client.execute("BEGIN; SELECT pg_sleep(0.25)")
