@@ -30,7 +30,9 @@ _CHANGED_DEFINITIONS: Final = re.compile(
 """The documented results of renames during a dump: Holdfast refuses it, or pg_dump itself fails."""
 _UNTRUSTED_CODE: Final = "as a superuser"
 _SPENT_BUDGET: Final = "error budget is spent"
-_TENANT_QUERY: Final = "SELECT id FROM public.orders WHERE total = 7::bigint AND notes.fold('planner') IS NOT NULL"
+_PLAIN_QUERY: Final = "SELECT id FROM public.orders WHERE total = 7::bigint"
+_ARMED_QUERY: Final = f"{_PLAIN_QUERY} AND notes.fold('planner') IS NOT NULL"
+"""Planning it runs the tenant's code. hypopg then ignores its simulated index, so nothing is suggested."""
 _MIGRATION: Final = """
 ALTER TABLE vault.entries ADD COLUMN label text DEFAULT lower('X');
 CREATE INDEX by_code ON vault.entries (code);
@@ -146,7 +148,8 @@ async def _exercise_migrate(context: Context, tenant: Tenant) -> str:
 
 
 async def _exercise_monitoring(context: Context, _: Tenant) -> str:
-    await cause_index_advice(context, TENANT, _TENANT_QUERY)
+    for query in (_ARMED_QUERY, _PLAIN_QUERY):
+        await cause_index_advice(context, TENANT, query)
     advice = await context.run("check", "index", "list")
     require("orders" in json.dumps(advice), f"no index on the tenant's table was suggested: {advice}")
     for area in ("now", "setup", "tuning"):
