@@ -8,6 +8,7 @@ dedicated connection is *parked*: it stays open, and `Endpoint.resume` brings it
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Any
 
 from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
@@ -102,7 +103,7 @@ class SessionBase(QueuedSession):
         self._is_forwarding = False  # the rest of a partly received message goes to the server
         self._parked: ServerConnection | None = None
         self._reuse_candidate: ReuseCandidate | None = None
-        self._primary_trackers = self.pool_handle, self.catalog, self.activity
+        self._primary_trackers: tuple[Any, ...] = ()  # `pool_handle`, `catalog` and `activity`, after a routed read
         self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
 
     @property
@@ -166,7 +167,8 @@ class SessionBase(QueuedSession):
             return
         self.pool_key = make_pool_key(self.login, version)
         self.endpoint.role_versions.record(self.login, version)
-        if (pool_handle := self._primary_trackers[0]) is not None:
+        pool_handle = self._primary_trackers[0] if self._primary_trackers else self.pool_handle
+        if pool_handle is not None:
             pool_handle.pool = self.endpoint.pools.get(self.pool_key, pool_handle.pool.traffic_class)
 
     def _switch_to_class_pool(self) -> None:
@@ -327,6 +329,7 @@ class SessionBase(QueuedSession):
 
     def _enter_standby(self, routed: RoutedWork) -> None:
         """Track the session as with transaction pooling, and against the standby's own catalog."""
+        self._primary_trackers = self._primary_trackers or (self.pool_handle, self.catalog, self.activity)
         self.routed = routed
         self.catalog = routed.catalog
         self.activity = UnverifiedStatements(routed.catalog)
