@@ -70,8 +70,11 @@ class Application:
     async def _write(self, way: str) -> None:
         context = self._context
         for key in self._keys:
-            dsn = context.cluster.write_dsn if way == "proxy" else await context.cluster.reader_dsn(context.primary)
+            primary = context.primary
+            dsn = context.cluster.write_dsn if way == "proxy" else await context.cluster.reader_dsn(primary)
             started_s = time.monotonic()
+            if primary != context.primary:
+                continue
             try:
                 async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as session:
                     connected_s = time.monotonic()

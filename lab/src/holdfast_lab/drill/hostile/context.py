@@ -136,8 +136,8 @@ class Context:
             yield
             require(await self.cluster.wait_until_healthy(WAIT_TIMEOUT_S), "the cluster did not become healthy")
         finally:
-            self._planned_until_s = time.monotonic()
             self.primary = await self.cluster.find_serving_primary() or self.primary
+            self._planned_until_s = time.monotonic()
 
     def is_undisturbed_since(self, started_s: float) -> bool:
         """Return whether no planned change has been in progress since this value of the monotonic clock."""
