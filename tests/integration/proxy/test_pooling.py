@@ -56,6 +56,9 @@ class Pooled:
     def held(self) -> int:
         return self._endpoint.held_count
 
+    def refused(self) -> int:
+        return self._endpoint.counters.servers_refused
+
     def in_flight(self) -> int:
         return self._endpoint.admission.limiter.in_flight
 

@@ -309,7 +309,7 @@ async def test_client_uses_released_connection_if_new_one_is_rejected(pooled: Po
         async with first.transaction():
             pid = await pooled.backend(first)
             waiting = asyncio.create_task(pooled.backend(second))
-            await until(lambda: pooled.held() == 1)
+            await until(lambda: pooled.refused() > 0)
         async with asyncio.timeout(10):  # half the hold timeout
             assert await waiting == pid
     finally:
@@ -338,9 +338,8 @@ async def test_user_at_connection_limit_does_not_block_other_users(pooled: Poole
         await until(lambda: not any(pool["open"] for pool in pooled.pools()))
         for _, writer in clients:
             writer.write(m.query("select 1"))
-        await until(
-            lambda: max(pooled.held(), *(pool["waiting"] for pool in pooled.pools()), 0) == CONCURRENT_CONNECTS_MAX
-        )
+        await until(lambda: all(session.waiting_since_s is not None for session in proxy._sessions.values()))
+        await until(lambda: pooled.refused() >= CONCURRENT_CONNECTS_MAX)
         async with asyncio.timeout(60):  # half the hold timeout
             assert await fetch(await pooled.connect(), "select 1") == 1
     finally:
