@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+import tracemalloc
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,10 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.accounting.commit_token_rules import WalRange
+from holdfast.accounting.token_queries import find_tokens
+from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.commit_token import TokenMessage
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier
@@ -188,17 +193,51 @@ async def test_salvage_reports_a_table_that_only_unrelated_roles_could_read(setu
     setup.assert_contained()
 
 
-async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Setup) -> None:
+@pytest.mark.parametrize("length", ["1", "9" * 5000], ids=["plausible", "no number"])
+async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Setup, length: str) -> None:
     instance, lab = setup.primary.instance, setup.lab
-    prefix = forge_record("Heap", 1, "INSERT")
+    prefix = forge_record("Heap", 1, "INSERT").replace("1/1", f"1/{length}")
     cursor = await setup.owner.execute("SELECT pg_logical_emit_message(false, %s, '')::text", (prefix,))
     ((end,),) = await cursor.fetchall()
     ((segment_bytes,),) = await lab.execute("a", "SELECT pg_size_bytes(current_setting('wal_segment_size'))")
     await replication.write_heartbeat(instance, 1, None)  # flushes the WAL
     reader = WalEndFinder(lab.installation, lab.data_dir("a"), instance.user)
     limit = Lsn.parse(end)
-    last = await reader._find_last_record(1, Lsn(limit - 4096), limit, segment_bytes)
+    last = await reader._find_last_record(1, Lsn(limit - 8192), limit, segment_bytes)
     assert last.compute_end(segment_bytes) == limit
+
+
+async def test_long_prefix_that_imitates_a_payload_does_not_stop_the_search_for_tokens(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    start = await primary.read_flush_lsn()
+    prefix = """'holdfast"; payload (1 bytes): ' || repeat('A ', 3000000)"""
+    await lab.execute("a", f"SELECT pg_logical_emit_message(true, {prefix}, '')")
+    content = TokenMessage("ab-1-7", ClientIdentity("", "", "", "")).to_text()
+    await lab.execute("a", f"SELECT pg_logical_emit_message(true, 'holdfast', '{content}'::text)")
+    scan = await find_tokens(primary.instance, WalRange(1, None, start, await primary.read_flush_lsn()), ["ab-1-7"])
+    assert scan.xids["ab-1-7"] in scan.committed
+
+
+async def test_end_of_wal_is_found_without_keeping_the_text_of_a_large_message(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    session = await lab.connect("a")
+    start = await primary.read_flush_lsn()
+    cursor = await session.execute("SELECT pg_logical_emit_message(false, repeat('x', 30000000), '')::text")
+    ((end,),) = await cursor.fetchall()
+    ((segment_bytes,),) = await lab.execute("a", "SELECT pg_size_bytes(current_setting('wal_segment_size'))")
+    await replication.write_heartbeat(primary.instance, 1, None)  # flushes the WAL
+    reader = WalEndFinder(lab.installation, lab.data_dir("a"), primary.instance.user)
+    tracemalloc.start()
+    try:
+        while start < Lsn.parse(end):
+            record = await reader._read_record(1, start, Lsn.parse(end), segment_bytes)
+            assert record is not None
+            start = record.compute_end(segment_bytes)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert start == Lsn.parse(end)
+    assert peak_bytes < 30_000_000
 
 
 async def test_index_advice_does_not_elevate_user_code(setup: Setup) -> None:

@@ -20,7 +20,7 @@ MAX_TOKEN_QUERIES: Final = 1000
 MAX_APP_TOKEN_LENGTH: Final = 200
 _MAX_NAME_LENGTH: Final = 200
 """Limit for each client-supplied name in a message."""
-_MAX_MESSAGE_LENGTH: Final = 5 * 12 * _MAX_NAME_LENGTH
+MAX_MESSAGE_LENGTH: Final = 5 * 12 * _MAX_NAME_LENGTH
 """A character takes up to 12 in JSON."""
 
 
@@ -40,7 +40,7 @@ class TokenMessage:
     @classmethod
     def from_text(cls, text: str) -> TokenMessage | None:
         """Parse a message; return None for other content with the same prefix, which every role can write."""
-        if len(text) > _MAX_MESSAGE_LENGTH:
+        if len(text) > MAX_MESSAGE_LENGTH:
             return None
         try:
             parsed = json.loads(text)

@@ -175,20 +175,20 @@ class WalEndFinder:
             last: deque[str] = deque(maxlen=1)
             arguments = build_waldump_arguments(self._wal_dir, timeline, begin, limit, segment_bytes)
             await run_waldump(self._installation, self._user, arguments, last.append)
-            if records := _parse_records("".join(last)):
-                return records[0]
+            if record := _parse_record("".join(last)):
+                return record
         raise PostgresError(f"the WAL of timeline {timeline} in {self._wal_dir} cannot be read to its end")
 
     async def _read_record(self, timeline: int, lsn: Lsn, limit: Lsn, segment_bytes: int) -> _WalRecord | None:
-        records = _parse_records(await self._run_waldump(timeline, lsn, limit, segment_bytes, "--limit=1"))
-        return records[0] if records else None
+        return _parse_record(await self._run_waldump(timeline, lsn, limit, segment_bytes, "--limit=1"))
 
     async def _run_waldump(self, timeline: int, start: Lsn, limit: Lsn, segment_bytes: int, *options: str) -> str:
         arguments = build_waldump_arguments(self._wal_dir, timeline, start, limit, segment_bytes)
-        result = await run_program(self._installation, ["pg_waldump", *options, *arguments], self._user)
-        if result.status != 0:
-            self._last_error = result.last_error
-        return result.combined_output
+        lines: list[str] = []  # `run_waldump` cuts off a logical message, which can have a gigabyte
+        status, errors = await run_waldump(self._installation, self._user, [*options, *arguments], lines.append)
+        if status != 0:
+            self._last_error = errors.rpartition("\n")[2] or f"pg_waldump exited with status {status}"
+        return "\n".join((*lines, errors))
 
     def _sync(self, start: Lsn, end: Lsn, segment_bytes: int) -> None:
         """Sync the segments. A killed server may not have flushed them, and a published position must be durable."""
@@ -236,9 +236,9 @@ def skip_page_header(lsn: Lsn, segment_bytes: int) -> Lsn:
     return lsn
 
 
-def _parse_records(text: str) -> list[_WalRecord]:
-    records = []
-    for match in _RECORD.finditer(text):
-        is_switch = match[1] == "XLOG" and match[4].startswith("SWITCH")
-        records.append(_WalRecord(Lsn.parse(match[3]), int(match[2]), is_switch))
-    return records
+def _parse_record(text: str) -> _WalRecord | None:
+    """Parse the first record. Further ones may be part of a text that a user has written."""
+    if (match := _RECORD.search(text)) is None:
+        return None
+    is_switch = match[1] == "XLOG" and match[4].startswith("SWITCH")
+    return _WalRecord(Lsn.parse(match[3]), int(match[2]), is_switch)

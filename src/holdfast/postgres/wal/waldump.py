@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from holdfast.core.model.commit_token import MESSAGE_PREFIX, TokenMessage, is_app_token
+from holdfast.core.model.commit_token import MAX_MESSAGE_LENGTH, MESSAGE_PREFIX, TokenMessage, is_app_token
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts, share_client, share_relations
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.heap_records import RowWrite, parse_tuple_locations
@@ -32,8 +32,9 @@ _SUBXIDS = re.compile(r"subxacts: ([\d ]+)")
 _TUPLE_COUNT = re.compile(r"(?:ntuples: )?(\d+)(?: tuples)?")
 _MESSAGE = re.compile(
     rf'{RECORD_HEADER_PATTERN}MESSAGE (?P<non>non-)?transactional, prefix "{MESSAGE_PREFIX}"; '
-    r"payload \(\d+ bytes\): ?(?P<bytes>[0-9A-F ]*)\Z"
+    rf"payload \(\d+ bytes\): ?(?P<bytes>(?:[0-9A-F]{{2}} ?){{0,{MAX_MESSAGE_LENGTH}}})\Z"
 )
+"""A longer payload is no token. It may have been cut off, and may then be a part of the prefix."""
 _OWN_MESSAGE = re.compile(rf'{RECORD_HEADER_PATTERN}MESSAGE transactional, prefix "heartbeat\.holdfast"; ')
 """Follows Holdfast's changes of its temporary logins. Any role can write it, so it applies only to shared catalogs."""
 _SHARED_PREFIX = "1664/0/"
@@ -277,8 +278,7 @@ def parse_application_token(line: str) -> tuple[int | None, str] | None:
 
 
 def _decode_payload(digits: str) -> str:
-    """Decode a hexadecimal payload, which may have been cut off within a byte."""
-    return bytes.fromhex(digits[: (len(digits) + 1) // 3 * 3]).decode(errors="replace")
+    return bytes.fromhex(digits).decode(errors="replace")
 
 
 def _parse_subxids(desc: str) -> tuple[int, ...]:
