@@ -45,10 +45,15 @@ _SLOW_LOGIN_S = 0.3
 _ACCEPTS_SCRAM_KEYS = psycopg.pq.version() >= 180_000
 """See the parameter ``scram_client_key`` of libpq. It works with any version of the server."""
 _LOGIN_WAITS_FOR_LOCK = f"""
-SELECT EXISTS (SELECT FROM pg_lock_status()
-                WHERE NOT granted AND (relation < {FIRST_NORMAL_OID} OR classid = 1262))
+SELECT EXISTS (SELECT FROM pg_lock_status() WHERE NOT granted AND CASE locktype
+  WHEN 'relation' THEN relation < {FIRST_NORMAL_OID} AND mode = 'AccessShareLock' AND database IN (0, {{database:d}})
+  WHEN 'object' THEN classid = 1262 AND objid = {{database:d}} END)
 """
-"""A login locks system catalogs and its database (1262 is pg_database). The query itself locks nothing."""
+"""A login locks system catalogs and its database (1262 is pg_database). The query itself locks nothing.
+
+Any role can wait for other locks, such as an advisory one with the same numbers, and must not hide a hang with them.
+"""
+_DATABASE_QUERY = "SELECT oid FROM pg_database WHERE datname = current_database()"
 
 
 class PeerClient(Protocol):
@@ -220,6 +225,7 @@ class SqlProbe:
         self._conninfo = make_conninfo("", **build_verification_options(ca_file))
         self._password_file = password_file
         self._kept_connection: tuple[NodeRecord, psycopg.AsyncConnection[tuple[object, ...]]] | None = None
+        self._lock_wait_query = _LOGIN_WAITS_FOR_LOCK.format(database=0).encode()
         self._login_blocked = False
         self.unwritable_reason: str | None = None
         self.is_rejected = False
@@ -274,7 +280,7 @@ class SqlProbe:
         if self._kept_connection is not None and _is_same_server(self._kept_connection[0], record):
             connection = self._kept_connection[1]
             with contextlib.suppress(psycopg.Error):
-                cursor = await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
+                cursor = await connection.execute(self._lock_wait_query)
                 if await cursor.fetchone() == (True,):
                     # This counts as a new response, which must not repeat the finding of the last login.
                     self.unwritable_reason = await _find_unwritable_reason(connection)
@@ -320,7 +326,9 @@ class SqlProbe:
             self.unwritable_reason = await _find_unwritable_reason(connection)
             if self._kept_connection is None:
                 with contextlib.suppress(psycopg.ProgrammingError):  # fill the catalog caches while no lock is held
-                    await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
+                    ((database,),) = await (await connection.execute(_DATABASE_QUERY)).fetchall()
+                    self._lock_wait_query = _LOGIN_WAITS_FOR_LOCK.format(database=database).encode()
+                    await connection.execute(self._lock_wait_query)
             if self._kept_connection is None:
                 self._kept_connection = (record, connection)
                 connection = None

@@ -60,7 +60,8 @@ _HAS_SPARE_CONNECTIONS: Final = f"""datconnlimit = -1 AND datallowconn AND NOT d
     < current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
       - coalesce(current_setting('reserved_connections', true)::int, 0)"""
 _IS_NOT_CLAIMED: Final = """NOT EXISTS (SELECT FROM pg_locks
-  WHERE classid = 'pg_database'::regclass AND objid = pg_database.oid AND mode IN ('ShareLock', 'AccessExclusiveLock'))
+  WHERE locktype = 'object' AND classid = 'pg_database'::regclass AND objid = pg_database.oid
+    AND mode IN ('ShareLock', 'AccessExclusiveLock'))
 """
 """False while a command, such as DROP DATABASE, needs the database without sessions."""
 _DATABASE_QUERY: Final = f"""

@@ -39,9 +39,13 @@ HAS_NO_LOGIN_LOCK: Final = """
 NOT ARRAY[0, pg_database.oid] && ARRAY(
   SELECT CASE locktype WHEN 'object' THEN objid ELSE database END FROM pg_locks
    WHERE mode = 'AccessExclusiveLock'
-     AND (locktype = 'relation' AND relation < 16384 OR locktype = 'object' AND classid = 'pg_database'::regclass))
+     AND (locktype = 'relation' AND relation < 16384
+          OR locktype = 'object' AND classid = 'pg_database'::regclass AND objid <> 0))
 """
-"""Condition on pg_database. A login that waits for such a lock keeps its slot after the client has left."""
+"""Condition on pg_database. A login that waits for such a lock keeps its slot after the client has left.
+
+Every commit with a notification locks the database with OID 0, which delays no login.
+"""
 # A session in a template blocks CREATE DATABASE. A name that is not ASCII has no known encoding.
 _DATABASES_QUERY: Final = f"""
 SELECT datname FROM pg_database
