@@ -101,6 +101,35 @@ async def test_login_after_a_change_equals_a_direct_one(site: Site, change: str)
     assert await site.observe() == await site.observe(is_direct=True) != before
 
 
+@pytest.mark.parametrize(
+    ("grant", "revocation"),
+    [
+        ("alter role sam bypassrls", "alter role sam nobypassrls"),
+        (
+            "alter role staff bypassrls; grant staff to sam; alter role sam set role = staff",
+            "alter role staff nobypassrls",
+        ),
+        ("alter database sams owner to sam", "alter database sams owner to staff"),
+    ],
+    ids=["bypassrls", "default role", "owner"],
+)
+async def test_login_gets_no_plan_that_was_made_for_former_privileges(site: Site, grant: str, revocation: str) -> None:
+    objects = """create table secrets as select 'canary' as word; grant select on secrets to public;
+        alter table secrets enable row level security; create policy own on secrets to pg_database_owner using (true);
+        create function reveal() returns text language plpgsql as 'begin return (select word from secrets); end'"""
+    site.server.query(objects, "sams")
+    site.server.query(grant)
+    await site.start(pool_mode="transaction")
+
+    async def reveal(**address: Any) -> object:
+        async with await site.cluster.connect(**SAM, **address) as client:
+            return await fetch(client, "select reveal()")
+
+    assert await reveal() == await reveal() == "canary"
+    site.server.query(revocation)
+    assert await reveal() == await reveal(port=str(site.server.port)) is None
+
+
 async def test_login_does_not_join_a_busy_pool_of_the_former_role(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(role_versions, "BUSY_POOL_LOGIN_INTERVAL_S", 0)
     await site.start(pool_mode="transaction", default_pool_size=1)

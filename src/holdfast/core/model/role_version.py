@@ -10,16 +10,22 @@ from typing import Final, NamedTuple
 
 ROLE_STATE_SQL: Final = """concat_ws(':',
   CASE WHEN NOT r.rolcanlogin OR r.rolvaliduntil < now() OR (r.rolconnlimit = 0 AND NOT r.rolsuper) THEN '!' END,
-  hashname(r.rolname), r.rolsuper, r.rolreplication, r.rolconnlimit,
+  hashname(r.rolname), r.rolconnlimit,
   (WITH RECURSIVE grants (id, version) AS (SELECT r.oid, 0
     UNION SELECT m.roleid, hashtext(m.xmin::text) FROM pg_auth_members m JOIN grants ON m.member = id)
-   SELECT sum(hashoid(id)::bigint + version) FROM grants),
+   SELECT sum(hashtext(concat_ws(':', id, version, g.rolsuper, g.rolinherit, g.rolcreaterole, g.rolcreatedb,
+                                 g.rolreplication, g.rolbypassrls)))
+     FROM grants JOIN pg_roles g ON g.oid = id),
   (SELECT sum(hashtext(s.xmin::text)) FROM pg_db_role_setting s WHERE s.setdatabase = 0 AND s.setrole IN (0, r.oid)))"""
-"""The part for the row ``r`` of pg_roles or pg_authid. A backend notices a change of the other attributes itself."""
+"""The part for the row ``r`` of pg_roles or pg_authid.
+
+It has the privileges of every role that a session can assume, because a cached plan keeps the row security that applied
+when it was made.
+"""
 DATABASE_STATE_SQL: Final = """concat_ws(':',
   CASE WHEN NOT d.datallowconn OR NOT has_database_privilege(r.oid, d.oid, 'CONNECT')
     OR (d.datconnlimit = 0 AND NOT r.rolsuper) THEN '!' END,
-  d.oid, d.datconnlimit,
+  d.oid, d.datdba, d.datconnlimit,
   (SELECT sum(hashtext(s.xmin::text)) FROM pg_db_role_setting s
     WHERE s.setdatabase = d.oid AND s.setrole IN (0, r.oid)))"""
 """The part for that role in the row ``d`` of pg_database."""
