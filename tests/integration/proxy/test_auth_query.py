@@ -317,28 +317,28 @@ async def test_auth_query_on_stalled_primary_is_retried_on_new_primary(pair: Pai
 SECRET = derive_keys("first", b"0123456789abcdef", 2)
 
 
-def test_keys_are_kept_while_a_session_references_them() -> None:
+async def test_keys_are_kept_while_a_session_references_them() -> None:
     users = UserRegistry.parse("")
     users.update_queried_user("app", SECRET.to_secret().to_stored())
     session = users.find_valid_user("app")
     users.add_keys("app", SECRET)
     users.clear_cache()
     assert not users.get_secret("app")[1]
-    assert users.get_keys("app", SECRET.salt, SECRET.iterations) == SECRET
+    assert await users.get_keys("app", SECRET.salt, SECRET.iterations) == SECRET
     del session
     with pytest.raises(KeysMissingError):
-        users.get_keys("app", SECRET.salt, SECRET.iterations)
+        await users.get_keys("app", SECRET.salt, SECRET.iterations)
 
 
-def test_number_of_cached_keys_per_user_is_bounded() -> None:
+async def test_number_of_cached_keys_per_user_is_bounded() -> None:
     users = UserRegistry.parse("")
     made = [derive_keys(str(number), bytes((number,)) * 16, 1) for number in range(KEYS_PER_CACHED_USER_MAX + 1)]
     for keys in made:
         users.update_queried_user("app", keys.to_secret().to_stored())
         users.add_keys("app", keys)
-    assert [users.get_keys("app", keys.salt, 1) for keys in made[1:]] == made[1:]
+    assert [await users.get_keys("app", keys.salt, 1) for keys in made[1:]] == made[1:]
     with pytest.raises(KeysMissingError, match="has changed"):
-        users.get_keys("app", made[0].salt, 1)
+        await users.get_keys("app", made[0].salt, 1)
 
 
 def test_secret_expires_at_valid_until() -> None:

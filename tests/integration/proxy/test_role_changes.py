@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,7 +12,9 @@ import psycopg
 import pytest
 
 from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.pgwire.scram import ITERATIONS, ScramKeys, derive_keys
 from holdfast.proxy.endpoint import role_versions
+from holdfast.proxy.pool import users
 from holdfast.system.sockets import listen
 from tests.integration.proxy.test_role_lookup import AgentRoute
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
@@ -128,6 +132,28 @@ async def test_login_gets_no_plan_that_was_made_for_former_privileges(site: Site
     assert await reveal() == await reveal() == "canary"
     site.server.query(revocation)
     assert await reveal() == await reveal(port=str(site.server.port)) is None
+
+
+async def test_costly_secret_of_a_role_is_not_hashed_on_the_event_loop(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = derive_keys("pw", b"salt", 2 * ITERATIONS).to_secret().to_stored()
+    # Before version 18, the server ignores the first character, and the proxy takes such a secret for a password.
+    password = "pw" if site.source == "users_file" else f"${secret}"
+    site.server.query(f"alter role sam password '{secret if password == 'pw' else password}'")
+    threads = []
+
+    def derive(password: str, salt: bytes, iterations: int) -> ScramKeys:
+        if iterations > ITERATIONS:
+            threads.append(threading.current_thread())
+        return derive_keys(password, salt, iterations)
+
+    monkeypatch.setattr(users, "derive_keys", derive)
+    await site.start()
+    with suppress(psycopg.OperationalError):
+        await (await site.cluster.connect(**SAM | {"password": password})).close()
+    assert threading.current_thread() not in threads
+    assert site.source != "users_file" or (len(threads) == 1 and await site.observe())
 
 
 async def test_login_does_not_join_a_busy_pool_of_the_former_role(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -427,7 +427,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 if not self.has_ended:
                     open_backends.setdefault((self.target.host, self.target.port), {})[id(self)] = self.process_id
             elif kind == m.AUTHENTICATION and len(body) >= 4:
-                self._authenticate(body, scram, parameters["user"], users, credentials)
+                await self._authenticate(body, scram, parameters["user"], users, credentials)
             else:
                 raise ProtocolViolationError(f"unexpected message type {kind:#x} from server during startup")
 
@@ -448,7 +448,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.has_sent_password = True
         self.awaits_directory = True
 
-    def _authenticate(
+    async def _authenticate(
         self, body: bytes, scram: ScramClient, user: str, users: UserRegistry, credentials: ServerCredentials
     ) -> None:
         (code,) = struct.unpack_from("!I", body)
@@ -460,7 +460,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 self.write(m.sasl_initial_response(mechanism, scram.build_client_first()))
             elif code == m.AUTH_SASL_CONTINUE:
                 salt, iterations = scram.handle_server_first(body[4:])
-                self.write(m.message(m.PASSWORD, scram.build_client_final(users.get_keys(user, salt, iterations))))
+                keys = await users.get_keys(user, salt, iterations)
+                self.write(m.message(m.PASSWORD, scram.build_client_final(keys)))
             elif code == m.AUTH_SASL_FINAL:
                 scram.verify_server_final(body[4:])
             elif code == m.AUTH_MD5 and credentials.md5_secret is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
 import math
@@ -10,6 +11,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -33,6 +35,8 @@ MAX_CREDENTIALS_PAUSE_S = 300.0
 
 _LINE = re.compile(r'\A(?P<user>"(?:[^"]|"")+"|[^\s"]+)\s+(?P<secret>"(?:[^"]|"")*"|\S.*)\Z')
 _SALT_BYTES = 16
+_HASHING_THREAD = ThreadPoolExecutor(1, "scram")
+"""A role chooses the iteration count of its secret, and can change the salt before each login."""
 
 
 class KeysMissingError(Exception):
@@ -268,7 +272,7 @@ class UserRegistry:
     def clear_cache(self) -> None:
         self._cached_users.clear()
 
-    def get_keys(self, name: str, salt: bytes, iterations: int) -> ScramKeys:
+    async def get_keys(self, name: str, salt: bytes, iterations: int) -> ScramKeys:
         """Return the keys for a server that uses this salt and iteration count. Raises `KeysMissingError`."""
         user = self._users.get(name) or self._queried_users.get(name)
         if user is None:
@@ -287,11 +291,14 @@ class UserRegistry:
                 f"proxy.users_file: the SCRAM secret of user {name!r} differs from the server's: "
                 "copy it from pg_authid.rolpassword, or list the password"
             )
-        return self._derive(user, salt, iterations)
+        if iterations <= ITERATIONS:
+            return self._derive(user, salt, iterations)
+        return await asyncio.get_running_loop().run_in_executor(_HASHING_THREAD, self._derive, user, salt, iterations)
 
     @staticmethod
     def _derive(user: UserCredentials, salt: bytes, iterations: int) -> ScramKeys:
-        keys = derive_keys(user.password or "", salt, iterations)
+        # Concurrent logins wait for the same keys.
+        keys = user.keys.get((salt, iterations)) or derive_keys(user.password or "", salt, iterations)
         user.keys[salt, iterations] = keys
         return keys
 
