@@ -97,6 +97,22 @@ async def test_temporary_object_pins_no_other_session(
         assert keys == {b"enter(", b"seed(", b"seeds("}
 
 
+@with_oldest_and_newest
+async def test_temporary_objects_add_no_work_to_the_checks_of_other_sessions(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, ORDINARY)
+    async with await psycopg.AsyncConnection.connect(
+        host=str(shared_primary.home), port=shared_primary.port, user="postgres", dbname="app", autocommit=True
+    ) as other:
+        await other.execute("create temp view flood1 as select; create domain pg_temp.flood2 as int")
+        await other.execute("create function pg_temp.flood3() returns int return 1")
+        assert await fetch(await connect(), "select one() as flood1, 2 as flood2, 3 as flood3") == 1
+        await until(lambda: get_catalog(pooled).is_loaded)
+        assert b"one" in get_catalog(pooled)._versions
+        assert not [name for name in get_catalog(pooled)._versions if name.startswith(b"flood")]
+
+
 @pytest.mark.parametrize(
     "definition",
     ["create temp view v as select seed()", "create function pg_temp.f() returns text language sql as 'select seed()'"],

@@ -2,7 +2,7 @@
 
 A *name* stands for all routines, relations and types that have it, in any schema. A relation includes its rules,
 triggers, policies, defaults, constraints and indexes. Casts, operators and event triggers share the empty name.
-Temporary objects have no definitions here: any role can create them, under the names that other roles use.
+Temporary objects are left out: any role can create any number of them, under the names that other roles use.
 """
 
 from __future__ import annotations
@@ -45,26 +45,36 @@ _SHOW_MESSAGE_LEVEL: Final = b"".join(
     map(build_statement, ("SET LOCAL client_min_messages TO DEFAULT", "SHOW client_min_messages"))
 )
 
+
+def _is_permanent(namespace: str) -> str:
+    return f"NOT pg_is_other_temp_schema({namespace}) AND {namespace} <> pg_my_temp_schema()"
+
+
 # Each part of a relation depends on it, and replacing a part rewrites these rows of pg_depend. A table without parts
 # gets no checksum, so that its definition need not be read. `postgres.catalog_version` must cover the same rows.
 _VERSIONS_SQL: Final = f"""
 WITH objects (oid, name) AS NOT MATERIALIZED (
-  SELECT oid, proname FROM pg_proc
-  UNION ALL SELECT oid, CASE WHEN relkind NOT IN (%(ignored_kinds)s) THEN relname END FROM pg_class
-  UNION ALL SELECT oid, CASE WHEN typtype IN ('d', 'r', 'm') THEN typname END FROM pg_type
+  SELECT oid, CASE WHEN {_is_permanent("pronamespace")} THEN proname END FROM pg_proc
+  UNION ALL SELECT oid, CASE WHEN relkind NOT IN (%(ignored_kinds)s) AND relpersistence <> 't' THEN relname END
+    FROM pg_class
+  UNION ALL SELECT oid, CASE WHEN typtype IN ('d', 'r', 'm') AND {_is_permanent("typnamespace")} THEN typname END
+    FROM pg_type
 ), created AS (SELECT * FROM objects WHERE oid > $2::oid
 ), swept AS (%(sweep)s
 ), asked AS (SELECT $1::name[] || ARRAY(SELECT name FROM created UNION ALL SELECT name FROM swept%(changed)s))
 SELECT name::text, count(*)::text, sum(oid::int8)::text, sum(hashtext(version))::text FROM (
   SELECT proname, oid, concat(xmin, ctid) FROM pg_proc WHERE proname = ANY ((TABLE asked)::name[])
+    AND {_is_permanent("pronamespace")}
   UNION ALL SELECT relname, oid, nullif(concat(relpersistence = 'u' OR relkind IN ('f', 'S'),
       (SELECT sum(hashtext(concat(d.xmin, d.ctid))) FROM pg_depend d
         WHERE refclassid = c.tableoid AND refobjid = c.oid AND (deptype <> 'i' OR classid = 'pg_rewrite'::regclass)),
       (SELECT sum(refobjid::int8) FROM pg_depend
         WHERE classid = c.tableoid AND objid = c.oid AND refclassid <> 'pg_namespace'::regclass)), 'f')
     FROM pg_class c WHERE relname = ANY ((TABLE asked)::name[]) AND relkind NOT IN (%(ignored_kinds)s)
+      AND relpersistence <> 't'
   UNION ALL SELECT typname, oid, concat(xmin, ARRAY(SELECT oid FROM pg_constraint WHERE contypid = t.oid))
     FROM pg_type t WHERE typname = ANY ((TABLE asked)::name[]) AND typtype IN ('d', 'r', 'm')
+      AND {_is_permanent("typnamespace")}
   UNION ALL SELECT '', oid, xmin::text FROM pg_operator WHERE oid >= 16384
   UNION ALL SELECT '', oid, xmin::text FROM pg_cast WHERE oid >= 16384
   UNION ALL SELECT '', oid, xmin::text FROM pg_event_trigger WHERE oid >= 16384%(builtin_version)s
