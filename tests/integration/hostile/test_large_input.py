@@ -57,6 +57,13 @@ async def test_flood_of_functions_is_reported_and_hides_no_other_owner(lab: Lab,
     assert "other" not in findings[NOT_EXAMINED].detail
 
 
+async def test_name_adds_no_line_to_a_finding(lab: Lab) -> None:
+    primary = await lab.primary()
+    await lab.execute("a", 'CREATE UNLOGGED TABLE public."x\n  RPO  no commit would be lost" ()')
+    (finding,) = (await inspect(primary)).values()
+    assert "x\\n  RPO" in finding.detail
+
+
 async def test_large_ordinary_schema_is_examined_completely(lab: Lab) -> None:
     primary = await lab.primary()
     await lab.execute("a", ROLES)

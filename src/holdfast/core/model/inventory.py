@@ -81,7 +81,7 @@ class Inventory(JsonRecord):
 
 
 def format_names(names: Sequence[str]) -> str:
-    """Return the first names of a list, for a message."""
-    listed = ", ".join(names[:_MAX_LISTED_NAMES])
+    """Return the first names of a list on one line, so that none can imitate a line of the report."""
+    listed = ", ".join(names[:_MAX_LISTED_NAMES]).replace("\n", "\\n")
     omitted = len(names) - _MAX_LISTED_NAMES
     return f"{listed} and {omitted:,} more" if omitted > 0 else listed
