@@ -1,4 +1,4 @@
-"""Removal of passwords from configuration files, SQL statements and command lines."""
+"""Removal of passwords from configuration files."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ import re
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.model.secret import shorten_urls
+from holdfast.core.model.secret import REDACTED, redact_text
 
-REDACTED = "***"
 _SETTING = re.compile(r"\A(\s*#?\s*)([A-Za-z_][\w.]*)(\s*=\s*|\s+)(.*?)(\s*)\Z", re.DOTALL)
 _SENSITIVE = re.compile(r"passw|passphrase|secret|token|access_key|credential", re.IGNORECASE)
 _NON_SECRET_SETTINGS = frozenset(
@@ -17,30 +16,10 @@ _NON_SECRET_SETTINGS = frozenset(
 )
 _OPTION = re.compile(r"\b(\w*(?:passwd|password|secrets?))=(\"[^\"]*\"|\S+)", re.IGNORECASE)
 """Options in pg_hba.conf, such as ``ldapbindpasswd=…`` and ``radiussecrets="…"``."""
-# Any role can write the texts. A pattern that fails after a long search would repeat it at each of many beginnings.
-_USER_INFO = re.compile(r"(\w://[^:/@\s']*+:)[^@\s']++(@?)")
-_LITERAL = re.compile(
-    r"\b(password|passwd|secret|token)(\s*+=?\s*+)('(?:[^']|'')*'|\$(\w*+)\$.*?(?:\$\4\$|\Z))", re.I | re.DOTALL
-)
-_ASSIGNMENT = re.compile(r"\b((?=\w*?(?:password|passwd|secret|token|access_key))\w++\s*+=\s*+)[^\s'\"$]+", re.I)
 
 
 def redact_configuration(text: str) -> str:
     return "".join(_redact_line(line) for line in text.splitlines(keepends=True))
-
-
-def redact_text(text: str) -> str:
-    """Redact passwords in URLs, paths of HTTP URLs, and values that follow a keyword such as ``password``.
-
-    Other secrets are not detected.
-    """
-    text = _LITERAL.sub(lambda m: f"{m[1]}{m[2]}'{REDACTED}'", text)
-    text = _redact_user_info(shorten_urls(text))
-    return _ASSIGNMENT.sub(rf"\1{REDACTED}", text)
-
-
-def _redact_user_info(text: str) -> str:
-    return _USER_INFO.sub(lambda match: f"{match[1]}{REDACTED}@" if match[2] else match[0], text)
 
 
 def _redact_line(line: str) -> str:
@@ -55,7 +34,7 @@ def _redact_line(line: str) -> str:
         return REDACTED + line[len(line.rstrip("\r\n")) :]
     before, name, separator, value, after = match.groups()
     if not _SENSITIVE.search(name + value):
-        return _redact_user_info(shorten_urls(line))
+        return redact_text(line)
     redacted = _redact_conninfo(value) if name.lower() == "primary_conninfo" else REDACTED
     return f"{before}{name}{separator}'{redacted}'{after}"
 

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from holdfast.core.model.secret import shorten_urls
+from holdfast.core.model.secret import redact_text
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.systemd import PROTOCOL_VARIABLES
 from holdfast.system.waiting import Wait
@@ -104,4 +104,4 @@ async def _read_output(process: asyncio.subprocess.Process, output: bytearray) -
 
 def _format_last_line(output: bytearray) -> str:
     lines = output.decode(errors="replace").strip().splitlines()
-    return f"; last output: {shorten_urls(lines[-1].strip())}" if lines else ""
+    return f"; last output: {redact_text(lines[-1].strip())}" if lines else ""

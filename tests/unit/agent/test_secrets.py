@@ -12,11 +12,12 @@ from holdfast.agent.hooks import RoleChange, RoleChangeHooks
 from holdfast.core.config.settings import DcsSettings, HookSettings, NodeSettings, WebhookSettings, parse_settings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.core.model.secret import REVEAL, Secret
+from holdfast.core.model.secret import REVEAL, Secret, redact_text
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.event_log import EventLog
 from holdfast.features.incident.settings import CaptureSettings
-from holdfast.postgres.redaction import redact_configuration, redact_text
+from holdfast.postgres.redaction import redact_configuration
+from holdfast.system.commands import run_command
 from holdfast_lab.memory_dcs import MemoryDcs
 
 URL = "http://ops:canary@host/canary?key=canary"
@@ -88,6 +89,25 @@ async def test_events_of_hooks_do_not_show_urls() -> None:
         await hooks._post_all(change)
     assert [event.detail["ok"] for event in event_log.recent] == [True, True, False, False, False, False]
     assert "canary" not in str(event_log.recent)
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "could not connect to postgresql://ops:canary@host/app",
+        "amqp://ops:can@canary@host refused",
+        "redis://:canary@host",
+        "postgresql://host/app?password=canary",
+        "host=db password=canary",
+        "HTTPS://host/canary",
+        "+ PGPASSWORD='a canary' psql",
+        'secret_key="canary"',
+    ],
+)
+async def test_output_of_a_command_does_not_show_passwords(output: str) -> None:
+    result = await run_command(("echo", output), {}, 30, 30_000)
+    assert "last output" in result.message
+    assert "canary" not in result.message
 
 
 def test_captures_do_not_show_the_path_of_a_url() -> None:

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.postgres.redaction import redact_configuration, redact_text
+from holdfast.core.model.secret import redact_text
+from holdfast.postgres.redaction import redact_configuration
 
 
 @pytest.mark.parametrize(

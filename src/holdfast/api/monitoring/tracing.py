@@ -20,7 +20,7 @@ from holdfast import __version__
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.secret import Secret, shorten_urls
+from holdfast.core.model.secret import Secret, redact_text
 from holdfast.core.sql.sqlcommenter import TraceParent
 from holdfast.system.log_limit import LogRateLimiter
 
@@ -113,7 +113,7 @@ def create_span_writer(endpoint: Secret | None, cluster_name: str) -> SpanWriter
             "'pg-holdfast[tracing]', or set OTEL_TRACES_EXPORTER=none"
         ) from error
     except ValueError as error:
-        reason = shorten_urls(str(error))
+        reason = redact_text(str(error))
         raise ConfigurationError(f"could not start tracing: {reason}. Check the OTEL_* environment variables") from None
 
 
@@ -181,5 +181,5 @@ class _SdkLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         reason = _INVALID_HEADER if record.name == "opentelemetry.util.re" else record.getMessage()
-        reason = _REQUEST_PATH.sub("", shorten_urls(reason))
+        reason = _REQUEST_PATH.sub("", redact_text(reason))
         self._limit.write(log.warning, "tracing.export_failed", reason=reason)

@@ -1,4 +1,4 @@
-"""A type for secrets, which cannot be printed by accident."""
+"""A type for secrets, which cannot be printed by accident, and their removal from texts."""
 
 from __future__ import annotations
 
@@ -10,8 +10,18 @@ from pydantic_core import core_schema
 
 REVEAL: Final = {"reveal": True}
 """The ``context`` with which pydantic serializes the value of a `Secret`, for a file or process that needs it."""
+REDACTED: Final = "***"
 
-_URL: Final = re.compile(r"""\b(https?://)(?:[^\s/]*@)?([^\s/?#'"]*)[^\s'"]*""")
+_URL: Final = re.compile(r"""\b(https?://)(?:[^\s/]*@)?([^\s/?#'"]*)[^\s'"]*""", re.I)
+# Any role can write the texts. A pattern that fails after a long search would repeat it at each of many beginnings.
+_USER_INFO = re.compile(r"(\w://[^:/@\s']*+:)(\S*+)")
+_LITERAL = re.compile(
+    r"\b(password|passwd|secret|token)(\s*+=?\s*+)('(?:[^']|'')*'|\$(\w*+)\$.*?(?:\$\4\$|\Z))", re.I | re.DOTALL
+)
+_ASSIGNMENT = re.compile(
+    r"""\b((?=\w*?(?:password|passwd|secret|token|access_key))\w++\s*+=\s*+)(?:[^\s'"$]+|(['"]).*?(?:\2|$))""",
+    re.I | re.MULTILINE,
+)
 
 
 class Secret(SecretStr):
@@ -32,6 +42,16 @@ class Secret(SecretStr):
         return core_schema.no_info_wrap_validator_function(validate, text, serialization=serialization)
 
 
-def shorten_urls(text: str) -> str:
-    """Reduce each HTTP URL in another program's message to its scheme and host."""
-    return _URL.sub(r"\1\2", text)
+def redact_text(text: str) -> str:
+    """Redact passwords in URLs, paths of HTTP URLs, and values that follow a keyword such as ``password``.
+
+    Other secrets are not detected.
+    """
+    text = _LITERAL.sub(lambda m: f"{m[1]}{m[2]}'{REDACTED}'", text)
+    text = _USER_INFO.sub(_redact_password, _URL.sub(r"\1\2", text))
+    return _ASSIGNMENT.sub(rf"\1\2{REDACTED}\2", text)
+
+
+def _redact_password(url: re.Match[str]) -> str:
+    _, separator, address = url[2].rpartition("@")
+    return f"{url[1]}{REDACTED}@{address}" if separator else url[0]

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from holdfast.core.model.errors import BackupError, ConfigurationError
-from holdfast.core.model.secret import Secret, shorten_urls
+from holdfast.core.model.secret import Secret, redact_text
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.programs import run_executable
 from holdfast.system.commands import get_operator_environment
@@ -47,7 +47,7 @@ async def read_passphrase(settings: BackupSettings) -> Secret | None:
         except TimeoutError:
             raise BackupError(f"{setting} timed out after {_KEY_COMMAND_TIMEOUT_S} s: check the key service") from None
         if result.status != 0:
-            raise BackupError(f"{setting} failed: {shorten_urls(result.last_error)}. Check the key service")
+            raise BackupError(f"{setting} failed: {redact_text(result.last_error)}. Check the key service")
         passphrase = result.stdout.strip()
     else:
         return None

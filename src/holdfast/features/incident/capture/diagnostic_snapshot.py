@@ -19,11 +19,11 @@ import psutil
 from pydantic import JsonValue
 
 from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.secret import redact_text
 from holdfast.features.incident.timeouts import DIAGNOSTICS_TIMEOUT_MS
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.client_sessions import build_query_text_sql
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.priority import AGENT_UNIT
 from holdfast.system.tasks import cancel_and_wait

@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.secret import redact_text
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring.activity import queries, rules
 from holdfast.features.monitoring.activity.history import REPORT_ROWS_MAX
@@ -30,7 +31,6 @@ from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.features.monitoring.timeouts import ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.system.clock import monotonic_ms
 

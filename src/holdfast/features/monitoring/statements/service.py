@@ -13,6 +13,7 @@ from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
+from holdfast.core.model.secret import redact_text
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX, find_extension, read_counters, read_texts
@@ -25,7 +26,6 @@ from holdfast.features.monitoring.statements.types import (
     StatementStats,
 )
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.redaction import redact_text
 from holdfast.postgres.session import UNLOGGED, SuperuserSession
 from holdfast.system import schedule
 
