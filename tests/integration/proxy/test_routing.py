@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from holdfast.core.config.policy import Policy
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import NodeState
 from holdfast.dcs.interface import DcsEntry, DcsSnapshot, KeyPut, WatchResync
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -118,6 +119,20 @@ async def test_reads_return_to_a_standby(pair: Pair) -> None:
         await until(lambda: bool(pair.proxy.routing.list_standbys()))
         assert await fetch(connection, "select pg_is_in_recovery()") is True
         assert await fetch(connection, "show work_mem") == "5MB"
+
+
+async def test_refused_login_keeps_no_other_session_off_a_standby(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    await asyncio.to_thread(pair.n1.query, "create database closed connection limit 0")
+    await until(lambda: bool(pair.n2.query("select 1 from pg_database where datname = 'closed'")))
+    await pair.cluster.record(pair.n2, NodeState.REBUILDING, 0)
+    async with await pair.cluster.connect(read=True) as connection:
+        assert await fetch(connection, "select pg_is_in_recovery()") is False
+        await pair.cluster.record(pair.n2, NodeState.STANDBY, 1)
+        await until(lambda: bool(pair.proxy.routing.list_standbys()))
+        monkeypatch.setattr(ProxyTimeouts, "reclaim_timeout_ms", 600_000)
+        with pytest.raises(psycopg.OperationalError, match="too many connections"):
+            await pair.cluster.connect(read=True, dbname="closed")
+        assert await fetch(connection, "select pg_is_in_recovery()") is True
 
 
 async def test_read_sessions_stay_on_standby_when_another_node_is_promoted(

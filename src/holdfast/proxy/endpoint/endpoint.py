@@ -155,7 +155,8 @@ class Endpoint:
     _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
-    _unavailable_nodes: set[str] = field(default_factory=set)
+    _failed_logins: set[tuple[str, str, str]] = field(default_factory=set)
+    """The node, user and database of recent failures. A user can make its own logins fail on any server."""
     _last_connect_error: str = ""
     _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
     _last_login_parameters: dict[str, str] | None = None
@@ -286,17 +287,19 @@ class Endpoint:
         candidates = [standby for standby in self.routing.list_standbys() if self._is_healthy(standby)]
         if primary is not None and self.breakers.is_closed(primary):
             candidates.append(primary)
-        return any(other.node not in self._unavailable_nodes and not is_paused(other.node) for other in candidates)
+        nodes = (other.node for other in candidates if not is_paused(other.node))
+        return any((node, server.user, server.database) not in self._failed_logins for node in nodes)
 
-    def _mark_unavailable(self, node: str) -> None:
+    def _mark_unavailable(self, node: str, user: str, database: str) -> None:
         """Let sessions stay on their fallback server for a while. They would otherwise try to leave it endlessly."""
+        login = node, user, database
 
         def expire() -> None:
-            self._unavailable_nodes.discard(node)
+            self._failed_logins.discard(login)
             self.replicas.on_change()
 
-        if self.kind is EndpointKind.READ and node not in self._unavailable_nodes:
-            self._unavailable_nodes.add(node)
+        if self.kind is EndpointKind.READ and login not in self._failed_logins:
+            self._failed_logins.add(login)
             asyncio.get_running_loop().call_later(ProxyTimeouts.reclaim_timeout_ms / 1000, expire)
 
     def _is_healthy(self, target: ServerTarget) -> bool:
@@ -706,7 +709,8 @@ class Endpoint:
         parameters = requester.server_parameters
         if self.kind is EndpointKind.READ:  # also on a standby, which may be promoted
             parameters = {**parameters, "default_transaction_read_only": "on"}
-        limit_errors = self.databases.get(parameters.get("database") or parameters["user"]).connection_limit_errors
+        database = parameters.get("database") or parameters["user"]
+        limit_errors = self.databases.get(database).connection_limit_errors
         try:
             with self.breakers.attempt(target) as may_try:
                 if not may_try:
@@ -731,7 +735,7 @@ class Endpoint:
             if unavailable.concerns_server:
                 self.report_outcome(target, unavailable.outcome)
             self._record_connect_failure(target, unavailable)
-            self._mark_unavailable(target.node)  # its circuit breaker stays closed if it has responded
+            self._mark_unavailable(target.node, parameters["user"], database)  # its circuit breaker may stay closed
             if isinstance(unavailable, ServerFullError):
                 limit_errors[parameters["user"]] = unavailable.report.text
                 if not target.is_primary:  # the caller does not see the error if another server accepts
