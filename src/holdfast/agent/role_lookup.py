@@ -26,7 +26,7 @@ from holdfast.core.model.role_lookup import (
     RoleAccess,
     RoleLookup,
 )
-from holdfast.core.model.role_version import DATABASE_STATE_SQL, ROLE_STATE_SQL
+from holdfast.core.model.role_version import DATABASE_STATE_SQL, build_role_state_sql
 from holdfast.core.pgwire.md5 import compute_md5_response, is_md5_secret
 from holdfast.postgres.authentication import (
     IS_PRIVILEGED_SQL,
@@ -38,6 +38,8 @@ from holdfast.postgres.authentication import (
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
+_ROLE_STATE: Final = "'role state'"
+"""The placeholder for `build_role_state_sql`."""
 _ROLE_QUERY: Final = f"""
 WITH RECURSIVE wanted AS (SELECT *, xmin AS row_version FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
      groups (id) AS (SELECT oid FROM wanted UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
@@ -45,7 +47,7 @@ SELECT CASE WHEN octet_length(rolpassword) <= 8192 THEN rolpassword END,
        extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
        ARRAY(SELECT datname::text FROM pg_database d WHERE NOT has_database_privilege(wanted.oid, d.oid, 'CONNECT')),
        ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn),
-       oid::bigint, (SELECT {ROLE_STATE_SQL} FROM wanted r),
+       oid::bigint, (SELECT {_ROLE_STATE} FROM wanted r),
        (SELECT json_object_agg(datname, {DATABASE_STATE_SQL})::text FROM wanted r, pg_database d),
        pg_conf_load_time()::text,
        CASE WHEN rolconnlimit = -1 AND NOT pg_is_in_recovery()
@@ -53,16 +55,16 @@ SELECT CASE WHEN octet_length(rolpassword) <= 8192 THEN rolpassword END,
              AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)
                AND CASE WHEN pg_column_compression(setconfig) IS NOT NULL OR pg_column_size(setconfig) > 8192 THEN true
                    ELSE setconfig::text ~* '[{{,"](role|session_authorization|seed|[a-z_]*libraries)=' END)
-            THEN concat_ws(':', oid, row_version, (SELECT sum(hashoid(id)) FROM groups),
-                           (SELECT sum(hashtext(xmin::text)) FROM pg_database),
+            THEN concat_ws(':', oid, row_version, (SELECT sum(hashtext(xmin::text)) FROM pg_database),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)))
        END
   FROM wanted
 """
 """Unlike pg_has_role(), HBA rules do not take a superuser for a member of every role.
 
-The last two columns form the login version. A database's row changes with its first login trigger. There is no version
-under a connection limit, towards which an idle connection would count, or with a default that a reset does not restore.
+The role's state and the last two columns form the login version. A database's row changes with its first login trigger.
+There is no version under a connection limit, towards which an idle connection would count, or with a default that a
+reset does not restore.
 Large defaults count as such without being read, because any role can make its own as large as it likes.
 Before PostgreSQL 18, that also applies to its password, which then counts as absent.
 """
@@ -93,7 +95,9 @@ class RoleReader:
 
     async def read(self, name: str) -> RoleLookup:
         """Return the role's credentials and the rules. Raises `PostgresError`."""
-        (row,) = await self._get_session().fetch(_LOOKUP_QUERY, (name,))
+        session = self._get_session()
+        query = _LOOKUP_QUERY.replace(_ROLE_STATE, build_role_state_sql(await session.read_major()))
+        (row,) = await session.fetch(query, (name,))
         rules_json, secret, until_s, member_of, denied, closed, *versions = row
         role_id, role_state, database_states, configuration_time, catalog_version = versions
         rules = self._parse_rules(rules_json)
@@ -110,7 +114,7 @@ class RoleReader:
         if access.has_md5_secret:  # the hash is enough to log in, so only `check` reveals it
             secret = None
         until_s = None if until_s in (None, math.inf) else max(until_s, 0)  # JSON has no infinity
-        version = await self._build_login_version(configuration_time, catalog_version)
+        version = await self._build_login_version(configuration_time, catalog_version, role_state)
         return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=rules, login_version=version)
 
     def _parse_rules(self, rules_json: str) -> tuple[HbaRule, ...]:
@@ -128,7 +132,9 @@ class RoleReader:
             raise PostgresError("pg_hba.conf has an invalid line: see the column error of pg_hba_file_rules")
         return self._rules
 
-    async def _build_login_version(self, configuration_time: str, catalog_version: str | None) -> str | None:
+    async def _build_login_version(
+        self, configuration_time: str, catalog_version: str | None, role_state: str
+    ) -> str | None:
         if catalog_version is None:
             return None
         if configuration_time != self._configuration_time:
@@ -136,7 +142,7 @@ class RoleReader:
             libraries = {name.strip(' "') for (names,) in rows for name in (names or "").split(",")}
             self._has_stateless_libraries = libraries <= _STATELESS_LIBRARIES
             self._configuration_time = configuration_time
-        return f"{configuration_time} {catalog_version}" if self._has_stateless_libraries else None
+        return f"{configuration_time} {catalog_version} {role_state}" if self._has_stateless_libraries else None
 
     async def read_trust(self, known_digest: str = "") -> ClientTrust:
         """Return the CAs and revocation lists, without their text if the caller has it. Raises `PostgresError`."""

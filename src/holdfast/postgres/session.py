@@ -327,6 +327,13 @@ class SuperuserSession:
         except TimeoutError:
             raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms") from None
 
+    async def read_major(self) -> int:
+        """Return the server's major version, which needs no statement while connected. Raises like `fetch`."""
+        if self._connection is not None and not self._connection.closed:
+            return self._connection.info.server_version // 10000
+        ((version,),) = await self.fetch("SHOW server_version_num")
+        return int(version) // 10000
+
     def list_pids(self) -> Iterable[int]:
         """Return the session's backend or, during a login, the processes that may be handling it."""
         if self._connection is not None and not self._connection.closed:

@@ -134,6 +134,22 @@ async def test_login_gets_no_plan_that_was_made_for_former_privileges(site: Site
     assert await reveal() == await reveal(port=str(site.server.port)) is None
 
 
+@pytest.mark.parametrize("grantee", ["sam", "public"])
+async def test_login_loses_a_startup_parameter_with_the_privilege_to_set_it(site: Site, grantee: str) -> None:
+    if site.server.query("select to_regclass('pg_parameter_acl')") == [(None,)]:
+        pytest.skip("not applicable: PostgreSQL 14 has no privileges on parameters")
+    site.server.query(f"grant set on parameter session_replication_role to {grantee}")
+    options = "-c session_replication_role=replica"
+    try:
+        await site.start(pool_mode="transaction")
+        async with await site.cluster.connect(**SAM, options=options) as client:
+            assert await fetch(client, "show session_replication_role") == "replica"
+    finally:
+        site.server.query(f"revoke set on parameter session_replication_role from {grantee}")
+    with pytest.raises(psycopg.OperationalError, match="permission denied to set parameter"):
+        await site.cluster.connect(**SAM, options=options)
+
+
 async def test_costly_secret_of_a_role_is_not_hashed_on_the_event_loop(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

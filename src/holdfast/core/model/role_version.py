@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-ROLE_STATE_SQL: Final = """concat_ws(':',
+_ROLE_STATE_SQL: Final = """concat_ws(':',
   CASE WHEN NOT r.rolcanlogin OR r.rolvaliduntil < now() OR (r.rolconnlimit = 0 AND NOT r.rolsuper) THEN '!' END,
   hashname(r.rolname), r.rolconnlimit,
   (WITH RECURSIVE grants (id, version) AS (SELECT r.oid, 0
@@ -17,20 +17,24 @@ ROLE_STATE_SQL: Final = """concat_ws(':',
                                  g.rolreplication, g.rolbypassrls)))
      FROM grants JOIN pg_roles g ON g.oid = id),
   (SELECT sum(hashtext(s.xmin::text)) FROM pg_db_role_setting s WHERE s.setdatabase = 0 AND s.setrole IN (0, r.oid)))"""
-"""The part for the row ``r`` of pg_roles or pg_authid.
-
-It has the privileges of every role that a session can assume, because a cached plan keeps the row security that applied
-when it was made.
-"""
+"""It has the privileges of every role that a session can assume, because a cached plan keeps the row security that
+applied when it was made."""
+_PARAMETER_PRIVILEGES_SQL: Final = " || concat(':', (SELECT sum(hashtext(xmin::text)) FROM pg_parameter_acl))"
+"""The server checks the privileges for startup parameters only at login. PostgreSQL 14 has none."""
 DATABASE_STATE_SQL: Final = """concat_ws(':',
   CASE WHEN NOT d.datallowconn OR NOT has_database_privilege(r.oid, d.oid, 'CONNECT')
     OR (d.datconnlimit = 0 AND NOT r.rolsuper) THEN '!' END,
   d.oid, d.datdba, d.datconnlimit,
   (SELECT sum(hashtext(s.xmin::text)) FROM pg_db_role_setting s
     WHERE s.setdatabase = d.oid AND s.setrole IN (0, r.oid)))"""
-"""The part for that role in the row ``d`` of pg_database."""
+"""The part for the role ``r`` in the row ``d`` of pg_database."""
 
 _UNREAD: Final = "?"
+
+
+def build_role_state_sql(major: int) -> str:
+    """Return the expression for the state of the row ``r`` of pg_roles or pg_authid, on that version of PostgreSQL."""
+    return _ROLE_STATE_SQL + (_PARAMETER_PRIVILEGES_SQL if major >= 15 else "")
 
 
 class RoleVersion(NamedTuple):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import secrets
 import socket
 import ssl
@@ -22,7 +23,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.proxy_peers import ConnectionShortage
 from holdfast.core.model.replication_progress import RELAYED_LOCK_KEY
-from holdfast.core.model.role_version import DATABASE_STATE_SQL, ROLE_STATE_SQL, UNKNOWN_ROLE_VERSION, RoleVersion
+from holdfast.core.model.role_version import DATABASE_STATE_SQL, UNKNOWN_ROLE_VERSION, RoleVersion, build_role_state_sql
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.md5 import compute_md5_response
@@ -69,7 +70,7 @@ ROLE_CHECK_SQL: Final = "; ".join(map(mark_own, _ROLE_CHECK_SQL.split("; ")))
 _ROLE_VERSION_SQL: Final = (
     "begin isolation level read committed; set local statement_timeout = 0; set local jit = off; "
     "set local search_path = pg_catalog, pg_temp; "
-    f"select r.oid, {ROLE_STATE_SQL}, {DATABASE_STATE_SQL}, "
+    f"select r.oid, {{role_state}}, {DATABASE_STATE_SQL}, "
     "r.rolsuper or current_user <> session_user or current_setting('is_superuser') = 'off' "
     "from pg_roles r, pg_database d where r.rolname = session_user and d.datname = current_database(); commit"
 )
@@ -620,7 +621,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
 
     async def fetch_role_version(self) -> RoleVersion | None:
         """Return the present version of the backend's role, or None if the role may not read the catalogs."""
-        rows = await self._read_catalog(_ROLE_VERSION_SQL)
+        major = int(re.split(r"\D", self.parameters["server_version"])[0])
+        rows = await self._read_catalog(_ROLE_VERSION_SQL.format(role_state=build_role_state_sql(major)))
         if not rows:
             return None
         role_id, role_state, database_state, is_consistent = ((value or b"").decode() for value in rows[0])

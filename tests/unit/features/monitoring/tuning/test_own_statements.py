@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.model.role_version import build_role_state_sql
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.proxy import cancellation
@@ -13,7 +14,7 @@ from holdfast.proxy.protocol import catalog_queries, inspection
 SCRIPTS = {
     "wait": cancellation._WAIT_SQL,
     "role": server_connection.ROLE_CHECK_SQL,
-    "role version": server_connection._ROLE_VERSION_SQL,
+    "role version": server_connection._ROLE_VERSION_SQL.format(role_state=build_role_state_sql(18)),
     "reserve": server_connection._USES_RESERVE_SQL,
     "versions": catalog_queries._VERSIONS_SQL,
     "definitions": catalog_queries._DEFINITIONS_SQL,
