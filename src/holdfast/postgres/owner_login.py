@@ -53,12 +53,6 @@ SELECT bool_or(is_own AND relforcerowsecurity)
   FROM pg_class c, pg_has_role(%(owner)s::name, relowner, 'USAGE') AS is_own WHERE relrowsecurity
 """
 """True if an owner's tables need BYPASSRLS, and it would reveal no rows of another role's table."""
-_GRANTS_QUERY: Final = """
-SELECT format('GRANT SELECT ON %%s', oid::regclass) FROM pg_class
- WHERE relkind IN ('r', 'm', 'p') AND relpersistence <> 't'
-   AND pg_has_role(%(login)s::name, relowner, 'USAGE') AND NOT has_table_privilege(%(login)s::name, oid, 'SELECT')
-"""
-"""Usually no rows. An owner can have revoked its own privileges."""
 _LACKS_CONNECT_QUERY: Final = "SELECT 1 WHERE NOT has_database_privilege(%s::name, %s::text, 'CONNECT')"
 _REVOCATIONS_QUERY: Final = """
 SELECT format('REVOKE %%s FROM %%s', roleid::regrole, member::regrole) FROM pg_auth_members
@@ -141,9 +135,6 @@ async def create_login(
             await _change_roles(admin, *statements)
             if await _fetch(admin, _LACKS_CONNECT_QUERY, (name, database)):
                 await _change_privileges(admin, f"GRANT CONNECT ON DATABASE {quote_identifier(database)} TO {name}")
-            if is_reader:
-                for (grant,) in await _fetch(local, _GRANTS_QUERY, {"login": name}):
-                    await _change_privileges(local, f"{grant} TO {name}")
             await local.close()
             yield OwnerLogin(name, password, "none" if is_reader else role)
         finally:

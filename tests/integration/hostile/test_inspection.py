@@ -19,6 +19,7 @@ from holdfast.accounting.commit_token_rules import WalRange
 from holdfast.accounting.token_queries import find_tokens
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.commit_token import TokenMessage
+from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier
@@ -113,9 +114,11 @@ async def test_reconcile_does_not_elevate_user_code(setup: Setup) -> None:
         assert await keyed.is_unique(["id", "t"])
         rows = await keyed.fetch_rows(["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)])
         assert rows == [{"id": "2", "t": "one", COLUMN: VALUE, "holdfast_row": "(2,b)", "k0": "0", "twice": "4"}]
-    for name in ("public.guarded", "public.revoked"):
-        async with KeyedTable.open(setup.dsn("a"), name) as keyed:
-            assert await keyed.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
+    async with KeyedTable.open(setup.dsn("a"), "public.guarded") as keyed:
+        assert await keyed.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
+    async with KeyedTable.open(setup.dsn("a"), "public.revoked") as keyed:
+        with pytest.raises(PostgresError, match="permission denied for table revoked"):
+            await keyed.fetch_rows(["id"], [("1",)])
     assert "trap ran as" in setup.lab.server_log("a")
     setup.assert_contained()
 
