@@ -296,7 +296,8 @@ async def _read_extensions(connection: _Connection) -> ExtensionCatalog:
 
 
 async def _create_extension(connection: _Connection, database: str, name: str, schema: str) -> None:
-    await connection.execute("BEGIN")
+    # With one snapshot, a schema has one name. The lock keeps an owner from creating a required extension elsewhere.
+    await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM pg_extension FOR SHARE")
     catalog = await _read_extensions(connection)
     if name in catalog.installed:
         return
