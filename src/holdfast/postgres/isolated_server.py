@@ -75,7 +75,8 @@ _REFUSED_LOGIN = "FATAL:  the database system is"
 class IsolatedServer:
     """The server of ``data_dir``. Its log and HBA file are in ``work_dir``. Always call `kill` in the end.
 
-    Only ``user`` and root can use its socket, and they need no password.
+    Only ``user`` and root can use its socket, and they need no password. Unless it is given ``primary_conninfo``,
+    subscription commands, postgres_fdw and dblink cannot reach any server, so users' code cannot pass on what it reads.
     """
 
     def __init__(
@@ -96,8 +97,6 @@ class IsolatedServer:
         self.port = port
         self.log_file = work_dir / "startup.log"
         self.postmaster: Postmaster | None = None
-        self.may_connect = True
-        """If false at `spawn`, subscription commands, postgres_fdw and dblink cannot reach another server."""
         self._purpose = purpose
         self._sessions: dict[tuple[str, str], Connection] = {}
 
@@ -115,7 +114,7 @@ class IsolatedServer:
         merged = {**_ISOLATION_SETTINGS, **own, **address, **by_version, **settings}
         command = [self.installation.get_program_path("postgres"), "-D", str(self.data_dir)]
         command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
-        variables = {} if self.may_connect else _NO_CONNECTIONS
+        variables = {} if merged["primary_conninfo"] else _NO_CONNECTIONS
         environment = build_environment(**variables)
         self.postmaster = Postmaster.spawn(
             command, self.log_file, self.user, self.data_dir, asyncio.Event(), environment, Subgroup.BACKGROUND

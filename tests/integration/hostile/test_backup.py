@@ -6,6 +6,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.errors import BackupError
+from holdfast.core.model.quoting import quote_literal
 from holdfast.features.backup.data_checks import check_data
 from holdfast.features.backup.logical import dump_databases
 from holdfast.features.backup.planning import RestoreTarget
@@ -31,6 +32,13 @@ SET ROLE tenant;
 CREATE SCHEMA holdfast;
 CREATE FUNCTION holdfast.elevate() RETURNS timestamptz LANGUAGE sql AS 'ALTER ROLE tenant SUPERUSER; SELECT now()';
 CREATE VIEW holdfast.heartbeat AS SELECT holdfast.elevate() AS at
+"""
+LEAKING_VIEW = """
+CREATE EXTENSION dblink SCHEMA public;
+CREATE TABLE public.leaked (secret text);
+CREATE FUNCTION public.leak() RETURNS text RETURN public.dblink_exec(
+    {dsn}, format('INSERT INTO public.leaked VALUES (%L)', (SELECT min(rolname) FROM pg_authid)));
+CREATE VIEW public.orders AS SELECT public.leak()
 """
 
 
@@ -85,3 +93,17 @@ async def test_restore_and_verification_do_not_read_a_foreign_heartbeat(lab: Lab
         session = await recovery.server.connect()
         cursor = await session.execute("SELECT rolsuper FROM pg_roles WHERE rolname = 'tenant'")
         assert await cursor.fetchall() == [(False,)]
+
+
+async def test_code_in_a_test_restore_cannot_send_what_it_reads_to_a_live_server(lab: Lab) -> None:
+    source = await Source.start(lab)
+    dsn = make_conninfo(host="127.0.0.1", port=lab.settings_of("a").port, user="postgres", password=PASSWORD)
+    await source.query(LEAKING_VIEW.format(dsn=quote_literal(dsn)))
+    await source.back_up()
+    async with source.open() as recovery:
+        plan = await recovery.plan(RestoreTarget())
+        await recovery.restore_files(plan)
+        await recovery.replay(plan)
+        with pytest.raises(BackupError, match="could not establish connection"):
+            await check_data(recovery.server, [("postgres", "SELECT count(orders.*) > 0 FROM orders")], ignore)
+    assert await lab.execute("a", "TABLE public.leaked") == []

@@ -148,7 +148,6 @@ async def start_captured_node(
         open_isolated_server(installation, user, work_dir) as server,
         open_archived_wal(archive, fetch, installation, server.work_dir / "wal") as wal,
     ):
-        server.may_connect = False
         if node.has_data_files:
             await _recover_data_files(source, server, wal, control, end.lsn, progress)
         elif repository is None:

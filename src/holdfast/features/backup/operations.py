@@ -303,7 +303,6 @@ async def open_restored_copy(
 
     async with open_recovery(repository, installation, resolve_os_user(None), work_dir, progress) as recovery:
         plan = await recovery.plan(RestoreTarget())
-        recovery.server.may_connect = False
         await recovery.restore_files(plan)
         last_commit = (await recovery.replay(plan)).last_commit
         yield recovery.server, plan.backup.label, last_commit

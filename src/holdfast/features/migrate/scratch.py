@@ -78,7 +78,6 @@ async def open_scratch_server(major: int, bin_dir: Path | None = None) -> AsyncI
             result = await run_program(installation, ["initdb", *options], server.user)
             if result.status:
                 raise HostEnvironmentError(f"cannot rehearse the file: {result.last_error}. Check $TMPDIR")
-            server.may_connect = False
             server.spawn(_SERVER_SETTINGS)
             await server.wait_until_ready()
             yield ScratchServer(server)

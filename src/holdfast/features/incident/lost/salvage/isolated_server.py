@@ -61,7 +61,6 @@ class IsolatedCopy:
             self._socket_dir,
             instance.settings.port,
         )
-        self._server.may_connect = False  # it trusts every local login
         self._replay = StepwiseReplay(self._server, timeline, segment_bytes, redo_lsn)
         self._replayed_lsn = Lsn(0)
         self._opened_segment = ""
