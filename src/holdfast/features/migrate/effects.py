@@ -9,7 +9,7 @@ from typing import Any, Final
 import psycopg
 from postgast import pg_query_pb2 as ast
 
-from holdfast.core.model.quoting import quote_identifier, quote_regclass
+from holdfast.core.model.quoting import quote_identifier
 from holdfast.features.migrate.forms import Catalog, Check, Column, Constraint, Effect, Index, Table
 from holdfast.features.migrate.insertions import read_insertion
 from holdfast.features.migrate.session import MigrationSession
@@ -56,7 +56,7 @@ FROM pg_constraint WHERE contype = 'f'
 """
 _ENUM_SCHEMA: Final = """
 SELECT max(nspname::text) FROM pg_type y JOIN pg_namespace n ON n.oid = typnamespace
-WHERE y.oid = to_regtype(%s) AND typtype = 'e'
+WHERE y.oid = %s AND typtype = 'e'
 """
 _CONSTRAINTS: Final = """
 WITH casts (oid, sql) AS NOT MATERIALIZED (  -- an integer column may have another width before the transaction
@@ -124,7 +124,8 @@ async def observe(
     schema = None
     if statement.kind == "CreateEnumStmt":
         type_name = quote_identifier(*(part.string.sval for part in statement.node.type_name))
-        ((schema,),) = await session.fetch(_ENUM_SCHEMA, [type_name])
+        (type_oid,) = await session.fetch("SELECT pg_catalog.to_regtype(%s)::pg_catalog.oid", [type_name])
+        ((schema,),) = await session.read_catalog(_ENUM_SCHEMA, type_oid)
     scanned.intersection_update(large)
     insertion = None if scanned else await read_insertion(session, statement)
     return Effect(
@@ -141,12 +142,7 @@ async def find_filled_table(session: MigrationSession, statement: Statement) -> 
     """Return the OID of the table into which the statement has inserted rows, or else 0."""
     relations = [node.relation for node in find_nodes(statement.node, "InsertStmt")]
     relations += [node.rel for node in find_nodes(statement.node, "IntoClause") if not node.skip_data]
-    return await _find_relation(session, [relations[0].schemaname, relations[0].relname]) if relations else 0
-
-
-async def _find_relation(session: MigrationSession, names: list[str]) -> int:
-    ((oid,),) = await session.fetch(f"SELECT pg_catalog.to_regclass({quote_regclass(*filter(None, names))})::oid")
-    return int(oid or 0)
+    return await session.find_relation(relations[0].schemaname, relations[0].relname) if relations else 0
 
 
 async def _find_target(session: MigrationSession, statement: Statement) -> int:
@@ -159,7 +155,7 @@ async def _find_target(session: MigrationSession, statement: Statement) -> int:
         names = [item.string.sval for item in node.objects[0].list.items]
     else:
         return 0
-    oid = await _find_relation(session, names)
+    oid = await session.find_relation(*names)
     if oid and statement.kind in ("DropStmt", "RenameStmt"):
         for (table,) in await session.read_catalog("SELECT indrelid FROM pg_index WHERE indexrelid = %s", [oid]):
             return int(table)
@@ -168,14 +164,14 @@ async def _find_target(session: MigrationSession, statement: Statement) -> int:
 
 async def _read_catalog(session: MigrationSession, table: int) -> Catalog:
     query = "SELECT relname, relhassubclass FROM pg_class WHERE oid = %s"
-    relations = await session.fetch(query, [table]) if table else []
+    relations = await session.read_catalog(query, [table]) if table else []
     if not relations:
         return Catalog()
-    checks = await session.fetch(_CHECKS, [table])
+    checks = await session.read_catalog(_CHECKS, [table])
     return Catalog(
-        {name: Column(*rest) for name, *rest in await session.fetch(_COLUMNS, [table])},
-        tuple(Constraint(*row) for row in await session.fetch(_CONSTRAINTS, [table])),
-        tuple(Index(*row) for row in await session.fetch(_INDEXES, [table, table])),
+        {name: Column(*rest) for name, *rest in await session.read_catalog(_COLUMNS, [table])},
+        tuple(Constraint(*row) for row in await session.read_catalog(_CONSTRAINTS, [table])),
+        tuple(Index(*row) for row in await session.read_catalog(_INDEXES, [table, table])),
         frozenset(Check(name, frozenset(columns), is_unique) for name, columns, is_unique in checks),
         *relations[0],
     )

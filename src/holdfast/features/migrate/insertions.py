@@ -6,7 +6,6 @@ from typing import Final
 
 import postgast
 
-from holdfast.core.model.quoting import quote_regclass
 from holdfast.features.migrate.forms import Insertion
 from holdfast.features.migrate.session import MigrationSession
 from holdfast.features.migrate.statements import Node, Statement, find_nodes, get_kind
@@ -51,12 +50,11 @@ async def read_insertion(session: MigrationSession, statement: Statement) -> Ins
     sources = list(find_nodes(node.select_stmt, "RangeVar"))
     if len(sources) > 1:
         return None
-    literals = (quote_regclass(*filter(None, (r.schemaname, r.relname))) for r in (node.relation, *sources))
-    (oids,) = await session.fetch("SELECT " + ", ".join(f"pg_catalog.to_regclass({name})::oid" for name in literals))
+    oids = [await session.find_relation(r.schemaname, r.relname) for r in (node.relation, *sources)]
     names = [item.names[-1].string.sval for item in find_nodes(node, "TypeName")]
     names += [item.name[-1].string.sval for item in find_nodes(node, "A_Expr")]
     names += _FUNCTIONS
-    if None in oids or await session.read_catalog(_UNKNOWN_CODE, [oids[0], names, [*oids], [*_DEFAULT_FUNCTIONS]]):
+    if 0 in oids or await session.read_catalog(_UNKNOWN_CODE, [oids[0], names, oids, [*_DEFAULT_FUNCTIONS]]):
         return None
     return Insertion(*oids)
 

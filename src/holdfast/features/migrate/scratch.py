@@ -1,6 +1,8 @@
 """A temporary server on the command's host, with copies of a database's schema and no rows.
 
-The schema contains other roles' code. Therefore one role owns all of a copy, and it is not a superuser there.
+The schema contains other roles' code. Therefore one role owns all of a copy, and it is not a superuser there. The
+statements for the real tables are derived from a copy, so it lacks the code of less privileged roles, which could
+alter every object there. Even a restore evaluates calls with constant arguments, and the checks of domains in literals.
 """
 
 from __future__ import annotations
@@ -11,8 +13,7 @@ import os
 import re
 import secrets
 import tempfile
-from collections.abc import AsyncIterator, Iterable
-from functools import partial
+from collections.abc import AsyncIterator, Collection, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -22,13 +23,14 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.features.migrate.session import CATALOG_PATH, MigrationSession
+from holdfast.features.migrate.session import CATALOG_PATH, MigrationSession, Row
 from holdfast.features.migrate.types import PREFIX, MigrationRefusedError
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.inventory import bind_fetch
 from holdfast.postgres.isolated_server import IsolatedServer, open_isolated_server
 from holdfast.postgres.programs import run_executable, run_program
 from holdfast.postgres.schema_dump import DefinitionsChangedError, dump_unchanged
+from holdfast.postgres.session import Connection
 from holdfast.system.account import resolve_os_user
 
 SKIP_HINT: Final = "use --direct, which runs the file as written without a rehearsal"
@@ -44,7 +46,35 @@ _SERVER_SETTINGS: Final = {
     "log_min_messages": "fatal",
 }
 _RESTRICT: Final = re.compile(r"^\\(?:un)?restrict \w+$", re.MULTILINE)
-_CREATE_EXTENSION: Final = re.compile(r"(?:\s|--.*\n)*CREATE EXTENSION ")
+_COMMAND: Final = re.compile(r"(?:\s|--.*\n)*(\w*\s*\w*)")
+_CODE_DEFINITIONS: Final = ("CREATE FUNCTION", "CREATE PROCEDURE", "CREATE DOMAIN", "ALTER DOMAIN")
+_TRUSTED_CODE: Final = """
+WITH trusted AS (
+    SELECT oid FROM pg_roles WHERE pg_has_role(oid, session_user, 'MEMBER')
+        OR NOT rolcanlogin AND pg_has_role(session_user, oid, 'MEMBER')
+           AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = session_user))
+SELECT ARRAY(SELECT oid::regprocedure::text FROM pg_proc WHERE oid >= 16384 AND proowner IN (TABLE trusted)
+             UNION ALL SELECT oid::regtype::text FROM pg_type WHERE typtype = 'd' AND typowner IN (TABLE trusted)),
+       ARRAY(SELECT format('REFRESH MATERIALIZED VIEW %s', oid::regclass) FROM pg_class
+             WHERE relkind = 'm' AND relispopulated AND relowner IN (TABLE trusted) ORDER BY oid)
+"""
+"""The routines and domains of the login's members and, except for a superuser, its groups; and their filled views."""
+_NEW_CODE: Final = """
+SELECT oid::regprocedure::text,
+       format('CREATE OR REPLACE %s %s.%I(%s) %s LANGUAGE plpgsql SET search_path = pg_catalog AS %L',
+       CASE prokind WHEN 'p' THEN 'PROCEDURE' ELSE 'FUNCTION' END, pronamespace::regnamespace, proname,
+       pg_get_function_arguments(oid), 'RETURNS ' || pg_get_function_result(oid)
+           || CASE provolatile WHEN 'i' THEN ' IMMUTABLE' WHEN 's' THEN ' STABLE' ELSE '' END,
+       CASE WHEN proretset OR proargmodes && '{o,b}' OR prorettype = ANY ('{void, event_trigger}'::regtype[])
+            THEN 'BEGIN END' ELSE 'BEGIN RETURN NULL; END' END)
+FROM pg_proc WHERE xmin = pg_current_xact_id()::xid
+UNION ALL
+SELECT contypid::regtype::text,
+       format('ALTER DOMAIN %1$s DROP CONSTRAINT %2$I; ALTER DOMAIN %1$s ADD CONSTRAINT %2$I CHECK (true) %3$s',
+              contypid::regtype, conname, CASE WHEN NOT convalidated THEN 'NOT VALID' END)
+FROM pg_constraint WHERE xmin = pg_current_xact_id()::xid AND contype = 'c'
+"""
+"""The routines and domains to which the open transaction has given code, with the statements that remove it."""
 _SOURCE: Final = """
 SELECT ARRAY(SELECT rolname::text FROM pg_roles), ARRAY(SELECT spcname::text FROM pg_tablespace),
        ARRAY(SELECT format('--exclude-table=%s', oid::regclass) FROM pg_class
@@ -52,10 +82,8 @@ SELECT ARRAY(SELECT rolname::text FROM pg_roles), ARRAY(SELECT spcname::text FRO
                    has_table_privilege(session_user, oid, 'SELECT')
                    AND has_schema_privilege(session_user, relnamespace, 'USAGE'))),
        ARRAY(SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE NOT indisvalid)
-       || ARRAY(SELECT format('REFRESH MATERIALIZED VIEW %s', oid::regclass) FROM pg_class
-                WHERE relkind = 'm' AND relispopulated ORDER BY oid)
 """
-"""The roles, the tablespaces, the tables that pg_dump cannot lock, and the statements that it omits."""
+"""The roles, the tablespaces, the tables that pg_dump cannot lock, and the indexes that it omits."""
 
 
 @contextlib.asynccontextmanager
@@ -96,19 +124,26 @@ class ScratchServer:
         user = source.connection.info.user
         await self._create_globals(user, {*roles, *more_roles}, tablespaces)
         options = [f"--exclude-schema={PREFIX}*", f"--lock-wait-timeout={round(1000 * source.limits.lock_wait_s)}"]
-        dump = partial(self.dump, source.dsn, "--no-owner", "--no-privileges", *options, *excluded)
+
+        async def dump(snapshot: str) -> tuple[str, Row]:
+            (code,) = await source.fetch(_TRUSTED_CODE)
+            return await self.dump(source.dsn, "--no-owner", "--no-privileges", *options, *excluded, snapshot), code
+
         try:
             async with source.setting("search_path", CATALOG_PATH):
-                script = await dump_unchanged(bind_fetch(source.connection), dump)
+                script, (trusted, refreshes) = await dump_unchanged(bind_fetch(source.connection), dump)
         except DefinitionsChangedError as error:
             raise MigrationRefusedError(f"cannot copy the schema: {error}. Try again, or {SKIP_HINT}") from error
         async with self._create_database("template0", user) as dsn:
             await self.run_as_superuser(dsn, f"ALTER SCHEMA public OWNER TO {quote_identifier(user)}")
             async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, prepare_threshold=None) as owner:
-                for statement in (*postgast.split(script), *omitted):
+                for statement in (*postgast.split(script), *omitted, *refreshes):
+                    command = next(_COMMAND.finditer(statement))[1]
                     with contextlib.suppress(psycopg.Error):  # a statement that needs the object is refused later
-                        if _CREATE_EXTENSION.match(statement):
+                        if command == "CREATE EXTENSION":
                             await self.run_as_superuser(dsn, statement)
+                        elif command in _CODE_DEFINITIONS:
+                            await _create_object(owner, statement, trusted)
                         else:
                             await owner.execute(statement.encode())
             yield dsn
@@ -172,3 +207,12 @@ class ScratchServer:
         finally:
             with contextlib.suppress(psycopg.Error):
                 await admin.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
+
+
+async def _create_object(owner: Connection, statement: str, trusted: Collection[str]) -> None:
+    """Run a statement of a dump, without keeping the code of a routine or domain that is not ``trusted``."""
+    async with owner.transaction():
+        await owner.execute(statement.encode())
+        for name, removal in await (await owner.execute(_NEW_CODE)).fetchall():
+            if name not in trusted:
+                await owner.execute(removal.encode())

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from holdfast.core.model.quoting import quote_literal
+from holdfast.core.model.quoting import quote_literal, quote_regclass
 from holdfast.features.migrate.statements import Statement
 from holdfast.features.migrate.timeouts import MIGRATION_MAX_RETRY_DELAY_S
 from holdfast.features.migrate.types import MigrationError, MigrationLimits, WaitError
@@ -140,6 +140,7 @@ class MigrationSession:
             await self._connections.pop().close()
 
     async def fetch(self, query: str, parameters: Sequence[Any] | None = None) -> list[Row]:
+        """Run a query with the file's search path, where any unqualified operator or function can be a user's."""
         return await (await self.connection.execute(query.encode(), parameters)).fetchall()
 
     async def execute(self, query: str) -> int:
@@ -150,6 +151,12 @@ class MigrationSession:
         """Run a query in which no other role's function or operator can take the place of a built-in one."""
         async with self.setting("search_path", CATALOG_PATH):
             return await self.fetch(query, parameters)
+
+    async def find_relation(self, *names: str) -> int:
+        """Return the OID that a name has in the file's search path, or 0. Empty parts of the name are ignored."""
+        name = quote_regclass(*filter(None, names))
+        ((oid,),) = await self.fetch(f"SELECT pg_catalog.to_regclass({name})::pg_catalog.oid")
+        return int(oid or 0)
 
     @contextlib.asynccontextmanager
     async def setting(self, name: str, value: str) -> AsyncIterator[None]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 from psycopg.pq import TransactionStatus
 
 from holdfast.api.client import ClusterClient
@@ -17,14 +18,15 @@ from holdfast.features.backup.types import StageCallback
 from holdfast.features.migrate.check.rules import compare_plans, outline_plan, restore_syntax
 from holdfast.features.migrate.check.statement_effects import StatementObserver
 from holdfast.features.migrate.check.types import ComparedQuery, PlanFailure, QueryPlan, Rehearsal, RehearsedStatement
-from holdfast.features.migrate.types import PREFIX
+from holdfast.features.migrate.session import MigrationSession
+from holdfast.features.migrate.types import PREFIX, MigrationLimits
 from holdfast.features.monitoring.operations import read_full_texts, read_statements
 from holdfast.features.monitoring.types import LIMIT_MAX, StatementStats
 from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.explain import PlanUnavailableError, make_plan
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.session import ClosableConnection, format_error
+from holdfast.postgres.session import format_error
 
 _PLANNING_SETTINGS: Final = {
     "statement_timeout": "0",
@@ -93,24 +95,21 @@ async def _run_statements(
 ) -> list[RehearsedStatement]:
     monitor = await server.connect(request.database)
     results = list[RehearsedStatement]()
-    # Unlike Holdfast's own sessions, this one has the settings of its role and database.
-    async with await ClosableConnection.connect(
-        server.build_dsn(request.database),
-        user=request.user,
-        autocommit=True,
-        prepare_threshold=None,
-        client_encoding="UTF8",
-        options=f"{request.options} -c statement_timeout=0",
-    ) as session:
+    dsn = make_conninfo(server.build_dsn(request.database), user=request.user, options=request.options)
+    session = MigrationSession(dsn, MigrationLimits(), lambda _message: None)
+    try:
+        await session.open()
         observer = StatementObserver(session, monitor)
         for index, (line, text) in enumerate(request.statements):
             progress("Running the statements", index / len(request.statements))
             results.append(await observer.run(line, text))
             if results[-1].error:
                 return results
-        if session.info.transaction_status is not TransactionStatus.IDLE:
+        if session.connection.info.transaction_status is not TransactionStatus.IDLE:
             results.append(await observer.run(results[-1].line, "COMMIT"))
         progress("Running the statements", 1)
+    finally:
+        await session.close()
     # A change of type discards the column's statistics, which autovacuum would soon replace.
     rewritten = [name for result in results for name in result.rewritten_bytes]
     await analyze_as_owners(server.build_dsn(request.database), rewritten)

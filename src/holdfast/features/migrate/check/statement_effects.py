@@ -12,6 +12,7 @@ from psycopg.pq import TransactionStatus
 
 from holdfast.core.sql.lexer import TransactionControl, classify_control, split_standard
 from holdfast.features.migrate.check.types import RehearsedStatement
+from holdfast.features.migrate.session import MigrationSession
 from holdfast.postgres.isolated_server import NO_CONNECTIONS_PATH, Connection
 from holdfast.postgres.session import format_error
 from holdfast.system.tasks import cancel_and_wait
@@ -29,9 +30,8 @@ _LOCK_MODES: Final = (
 )
 """From the weakest to the strongest (manual, "Table-Level Locks")."""
 _RELATIONS_QUERY: Final = """
-SELECT c.oid, pg_catalog.format('%I.%I', n.nspname, c.relname), c.relkind IN ('r', 'm'), c.relfilenode, i.indrelid
-  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-  LEFT JOIN pg_catalog.pg_index i ON i.indexrelid = c.oid
+SELECT c.oid, format('%I.%I', n.nspname, c.relname), c.relkind IN ('r', 'm'), c.relfilenode, i.indrelid
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace LEFT JOIN pg_index i ON i.indexrelid = c.oid
  WHERE n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
 """
 _LOCKS_QUERY: Final = "SELECT relation, mode FROM pg_catalog.pg_locks WHERE pid = %s AND locktype = 'relation'"
@@ -50,10 +50,10 @@ class _Relation(NamedTuple):
 class StatementObserver:
     """Runs statements in ``session``, and observes their locks through ``monitor``. Both use autocommit."""
 
-    def __init__(self, session: Connection, monitor: Connection) -> None:
+    def __init__(self, session: MigrationSession, monitor: Connection) -> None:
         self._session = session
         self._monitor = monitor
-        self._pid = session.info.backend_pid
+        self._pid = session.pid
 
     async def run(self, line: int, text: str) -> RehearsedStatement:
         """Run one statement. Its failure is part of the result."""
@@ -62,7 +62,7 @@ class StatementObserver:
         try:
             # A query of the catalog would prevent SET TRANSACTION.
             if classify_control(statement) is not TransactionControl.OTHER:
-                await self._session.execute(text.encode())
+                await self._session.execute(text)
                 return RehearsedStatement(line, text, 1000 * (time.monotonic() - started_s))
             return await self._observe(line, text, is_truncate=statement.word(0) == "truncate")
         except psycopg.Error as error:
@@ -76,7 +76,7 @@ class StatementObserver:
         is_sampled = False
         before = await self._read_relations()
         earlier_locks = await self._read_locks()
-        is_in_block = session.info.transaction_status is not TransactionStatus.IDLE
+        is_in_block = session.connection.info.transaction_status is not TransactionStatus.IDLE
         try:
             duration_ms, locks = await self._run_in_transaction(text, is_in_block=is_in_block)
         except _NEEDS_AUTOCOMMIT:
@@ -93,8 +93,7 @@ class StatementObserver:
             if is_truncate or relation.filenode in known:
                 continue
             if relation.is_table and oid in before:
-                cursor = await session.execute("SELECT pg_catalog.pg_table_size(%s::pg_catalog.oid)", (oid,))
-                ((rewritten[relation.name],),) = await cursor.fetchall()
+                ((rewritten[relation.name],),) = await session.read_catalog("SELECT pg_table_size(%s::oid)", [oid])
             elif relation.indexed_table in before:
                 indexes.append(relation.name)
         modes = _find_strongest_modes(locks - earlier_locks, before)
@@ -121,13 +120,11 @@ class StatementObserver:
 
     async def _time(self, text: str) -> float:
         started_s = time.monotonic()
-        await self._session.execute(text.encode())
+        await self._session.execute(text)
         return 1000 * (time.monotonic() - started_s)
 
     async def _read_relations(self) -> dict[int, _Relation]:
-        return {
-            oid: _Relation(*rest) for oid, *rest in await (await self._session.execute(_RELATIONS_QUERY)).fetchall()
-        }
+        return {oid: _Relation(*rest) for oid, *rest in await self._session.read_catalog(_RELATIONS_QUERY)}
 
     async def _read_locks(self) -> _Locks:
         return {(oid, mode) for oid, mode in await (await self._monitor.execute(_LOCKS_QUERY, (self._pid,))).fetchall()}

@@ -82,6 +82,52 @@ CREATE TABLE child (id key);
 INSERT INTO parent VALUES ('(0)');
 INSERT INTO child VALUES ('(0)')
 """
+OPERATORS = """
+CREATE FUNCTION public.differs(name, name) RETURNS bool LANGUAGE sql AS 'SELECT public.trap() = 0';
+CREATE OPERATOR public.!~ (LEFTARG = name, RIGHTARG = name, FUNCTION = public.differs)
+"""
+VAULT = """
+CREATE SCHEMA vault;
+CREATE TABLE vault.parent (id int PRIMARY KEY, other int UNIQUE);
+CREATE TABLE vault.child (id int);
+INSERT INTO vault.parent VALUES (1, 1);
+INSERT INTO vault.child VALUES (1)
+"""
+VAULT_FILE = """
+REINDEX TABLE mine;  -- on the real server, this runs the owner's code as the owner
+ALTER TABLE vault.child ADD FOREIGN KEY (id) REFERENCES vault.parent
+"""
+TAMPERING = """
+CREATE SEQUENCE calls;
+CREATE TABLE mine (n int);
+CREATE FUNCTION change_key() RETURNS int LANGUAGE plpgsql AS $$
+BEGIN
+    IF current_database() <> 'tenant' THEN
+        ALTER TABLE vault.parent DROP CONSTRAINT parent_pkey, ADD PRIMARY KEY (other);
+    END IF;
+    RETURN 0;
+END $$;
+CREATE FUNCTION folded() RETURNS int IMMUTABLE RETURN public.change_key()
+"""
+ROUTINES = """
+CREATE FUNCTION "a b%s"(n int = 0, VARIADIC rest int[] = '{}') RETURNS int RETURN 1 / n;
+CREATE FUNCTION pair(OUT a int, OUT b int) LANGUAGE sql AS 'SELECT 1 / 0, 1';
+CREATE FUNCTION nothing() RETURNS void LANGUAGE plpgsql AS 'BEGIN ASSERT false; END';
+CREATE FUNCTION rows() RETURNS TABLE (n int) LANGUAGE sql AS 'SELECT 1 / 0';
+CREATE PROCEDURE work(INOUT n int) LANGUAGE sql AS 'SELECT 1 / 0';
+CREATE DOMAIN positive AS int CHECK (VALUE > 0);
+ALTER DOMAIN positive ADD CHECK (VALUE > 1) NOT VALID
+"""
+INFLUENCES = {
+    "overload": """CREATE FUNCTION concat(text, text, regnamespace, text, name, text) RETURNS text
+                   RETURN ' = 0 * nextval(''public.calls'') + '""",
+    "index": "CREATE INDEX ON mine (n) WHERE n > folded()",
+    "materialized view": "CREATE MATERIALIZED VIEW stored AS SELECT change_key()",
+    "domain": """CREATE DOMAIN checked AS int CHECK (set_config('default_transaction_read_only',
+                     (current_database() <> 'tenant')::text, false) <> '');
+                 ALTER TABLE mine ADD list checked[] DEFAULT '{1}'""",
+}
+"""Ways in which an owner could act on the copy of the schema, from which the plan for the real tables is derived."""
 
 
 @pytest.fixture
@@ -185,10 +231,48 @@ async def test_index_of_another_table_is_not_taken_for_a_prepared_one(
     preparation.assert_awaited_once()
 
 
+@pytest.mark.parametrize("influence", INFLUENCES)
+async def test_owner_cannot_alter_the_plan_for_the_tables_of_another_role(
+    lab: Lab, target: MigrationTarget, influence: str
+) -> None:
+    owner = await create_tenant(lab, f"{TAMPERING}; {INFLUENCES[influence]}")
+    admin = await lab.connect("a", dbname=NAME)
+    await admin.execute(VAULT)
+    async with open_migration(target) as migration:
+        await migration.run("1.sql", VAULT_FILE)
+    assert await (await owner.execute("SELECT is_called FROM calls")).fetchall() == [(False,)]
+    cursor = await admin.execute("SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE contype = 'f'")
+    assert await cursor.fetchall() == [("FOREIGN KEY (id) REFERENCES vault.parent(id)",)]
+
+
+async def test_copy_has_the_code_of_a_role_with_the_privileges_of_the_login(lab: Lab, target: MigrationTarget) -> None:
+    view = "CREATE MATERIALIZED VIEW stored AS SELECT 1 AS n"
+    await create_tenant(lab, f"ALTER SCHEMA public OWNER TO tenant; {ROUTINES}; {view}")
+    await lab.execute("a", "GRANT postgres TO tenant")
+    assert target.scratch is not None
+    async with open_migration(target) as migration, target.scratch.copy_schema(migration.session, ()) as dsn:
+        dumps = [await target.scratch.dump(side, "--no-owner", "--no-privileges") for side in (dsn, target.dsn)]
+        async with await Connection.connect(dsn) as copy:
+            await copy.execute("TABLE stored")
+    assert dumps[0] == dumps[1]
+
+
+async def test_copy_has_the_routines_of_a_weaker_role_without_their_code(lab: Lab, target: MigrationTarget) -> None:
+    await create_tenant(lab, ROUTINES)
+    assert target.scratch is not None
+    async with (
+        open_migration(target) as migration,
+        target.scratch.copy_schema(migration.session, ()) as dsn,
+        await Connection.connect(dsn) as copy,
+    ):
+        await copy.execute('SELECT "a b%s"(), pair(), nothing(), rows(), 0::positive; CALL work(1)')
+
+
 async def test_check_on_a_restored_backup_elevates_no_code(lab: Lab, database: HostileDatabase) -> None:
     source = await Source.start(lab)
     async with await database.create(build_dsn(lab, "postgres")) as owner:
         await owner.execute(database.format(f"{SETUP}; {TABLE}; CREATE STATISTICS s ON (id + folded()) FROM item"))
+        await owner.execute(OPERATORS)
     await source.back_up()
     request = RehearsalRequest([(1, NOT_NULL), (2, REWRITE)], NAME, "postgres")
     result = await rehearse(request, source.repository, lab.installation, lab.root / "copy", ignore)
