@@ -23,7 +23,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.features.migrate.session import CATALOG_PATH, MigrationSession, Row
+from holdfast.features.migrate.session import CATALOG_PATH, MigrationSession
 from holdfast.features.migrate.types import PREFIX, MigrationRefusedError
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.inventory import bind_fetch
@@ -47,18 +47,23 @@ _SERVER_SETTINGS: Final = {
 }
 _RESTRICT: Final = re.compile(r"^\\(?:un)?restrict \w+$", re.MULTILINE)
 _COMMAND: Final = re.compile(r"(?:\s|--.*\n)*(\w*\s*\w*)")
-_CODE_DEFINITIONS: Final = ("CREATE FUNCTION", "CREATE PROCEDURE", "CREATE DOMAIN", "ALTER DOMAIN")
+_CODE_DEFINITIONS: Final = (
+    "CREATE FUNCTION",
+    "CREATE PROCEDURE",
+    "CREATE DOMAIN",
+    "ALTER DOMAIN",
+    "CREATE MATERIALIZED",
+)
 _TRUSTED_CODE: Final = """
 WITH trusted AS (
     SELECT oid FROM pg_roles WHERE pg_has_role(oid, session_user, 'MEMBER')
         OR NOT rolcanlogin AND pg_has_role(session_user, oid, 'MEMBER')
            AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = session_user))
 SELECT ARRAY(SELECT oid::regprocedure::text FROM pg_proc WHERE oid >= 16384 AND proowner IN (TABLE trusted)
-             UNION ALL SELECT oid::regtype::text FROM pg_type WHERE typtype = 'd' AND typowner IN (TABLE trusted)),
-       ARRAY(SELECT format('REFRESH MATERIALIZED VIEW %s', oid::regclass) FROM pg_class
-             WHERE relkind = 'm' AND relispopulated AND relowner IN (TABLE trusted) ORDER BY oid)
+             UNION ALL SELECT oid::regtype::text FROM pg_type WHERE typtype = 'd' AND typowner IN (TABLE trusted)
+             UNION ALL SELECT oid::regclass::text FROM pg_class WHERE relkind = 'm' AND relowner IN (TABLE trusted))
 """
-"""The routines and domains of the login's members and, except for a superuser, its groups; and their filled views."""
+"""The routines, domains and materialized views of the login's members and, except for a superuser, its groups."""
 _NEW_CODE: Final = """
 SELECT oid::regprocedure::text,
        format('CREATE OR REPLACE %s %s.%I(%s) %s LANGUAGE plpgsql SET search_path = pg_catalog AS %L',
@@ -73,8 +78,13 @@ SELECT contypid::regtype::text,
        format('ALTER DOMAIN %1$s DROP CONSTRAINT %2$I; ALTER DOMAIN %1$s ADD CONSTRAINT %2$I CHECK (true) %3$s',
               contypid::regtype, conname, CASE WHEN NOT convalidated THEN 'NOT VALID' END)
 FROM pg_constraint WHERE xmin = pg_current_xact_id()::xid AND contype = 'c'
+UNION ALL
+SELECT oid::regclass::text,
+       format('DROP MATERIALIZED VIEW %1$s; CREATE MATERIALIZED VIEW %1$s AS SELECT * FROM (%2$s) AS q WHERE false '
+              'WITH NO DATA', oid::regclass, rtrim(pg_get_viewdef(oid), ';'))
+FROM pg_class WHERE xmin = pg_current_xact_id()::xid AND relkind = 'm'
 """
-"""The routines and domains to which the open transaction has given code, with the statements that remove it."""
+"""The objects to which the open transaction has given code, with the statements that remove it."""
 _SOURCE: Final = """
 SELECT ARRAY(SELECT rolname::text FROM pg_roles), ARRAY(SELECT spcname::text FROM pg_tablespace),
        ARRAY(SELECT format('--exclude-table=%s', oid::regclass) FROM pg_class
@@ -82,8 +92,10 @@ SELECT ARRAY(SELECT rolname::text FROM pg_roles), ARRAY(SELECT spcname::text FRO
                    has_table_privilege(session_user, oid, 'SELECT')
                    AND has_schema_privilege(session_user, relnamespace, 'USAGE'))),
        ARRAY(SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE NOT indisvalid)
+       || ARRAY(SELECT format('REFRESH MATERIALIZED VIEW %s', oid::regclass) FROM pg_class
+                WHERE relkind = 'm' AND relispopulated ORDER BY oid)
 """
-"""The roles, the tablespaces, the tables that pg_dump cannot lock, and the indexes that it omits."""
+"""The roles, the tablespaces, the tables that pg_dump cannot lock, and the statements that it omits."""
 
 
 @contextlib.asynccontextmanager
@@ -125,19 +137,19 @@ class ScratchServer:
         await self._create_globals(user, {*roles, *more_roles}, tablespaces)
         options = [f"--exclude-schema={PREFIX}*", f"--lock-wait-timeout={round(1000 * source.limits.lock_wait_s)}"]
 
-        async def dump(snapshot: str) -> tuple[str, Row]:
-            (code,) = await source.fetch(_TRUSTED_CODE)
+        async def dump(snapshot: str) -> tuple[str, list[str]]:
+            ((code,),) = await source.fetch(_TRUSTED_CODE)
             return await self.dump(source.dsn, "--no-owner", "--no-privileges", *options, *excluded, snapshot), code
 
         try:
             async with source.setting("search_path", CATALOG_PATH):
-                script, (trusted, refreshes) = await dump_unchanged(bind_fetch(source.connection), dump)
+                script, trusted = await dump_unchanged(bind_fetch(source.connection), dump)
         except DefinitionsChangedError as error:
             raise MigrationRefusedError(f"cannot copy the schema: {error}. Try again, or {SKIP_HINT}") from error
         async with self._create_database("template0", user) as dsn:
             await self.run_as_superuser(dsn, f"ALTER SCHEMA public OWNER TO {quote_identifier(user)}")
             async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, prepare_threshold=None) as owner:
-                for statement in (*postgast.split(script), *omitted, *refreshes):
+                for statement in (*postgast.split(script), *omitted):
                     command = next(_COMMAND.finditer(statement))[1]
                     with contextlib.suppress(psycopg.Error):  # a statement that needs the object is refused later
                         if command == "CREATE EXTENSION":
@@ -210,7 +222,7 @@ class ScratchServer:
 
 
 async def _create_object(owner: Connection, statement: str, trusted: Collection[str]) -> None:
-    """Run a statement of a dump, without keeping the code of a routine or domain that is not ``trusted``."""
+    """Run a statement of a dump, without keeping the code of an object that is not ``trusted``."""
     async with owner.transaction():
         await owner.execute(statement.encode())
         for name, removal in await (await owner.execute(_NEW_CODE)).fetchall():

@@ -268,6 +268,19 @@ async def test_copy_has_the_routines_of_a_weaker_role_without_their_code(lab: La
         await copy.execute('SELECT "a b%s"(), pair(), nothing(), rows(), 0::positive; CALL work(1)')
 
 
+async def test_refresh_in_the_copy_does_not_run_the_query_of_a_weaker_role(lab: Lab, target: MigrationTarget) -> None:
+    query = "SELECT set_config('my.mark', 'set', false) AS \"a;\" UNION ALL SELECT setval('calls', 7)::text"
+    await create_tenant(lab, f"CREATE SEQUENCE calls; CREATE MATERIALIZED VIEW stored AS {query}")
+    assert target.scratch is not None
+    async with (
+        open_migration(target) as migration,
+        target.scratch.copy_schema(migration.session, ()) as dsn,
+        await Connection.connect(dsn) as copy,
+    ):
+        await copy.execute('SELECT "a;" FROM stored; REFRESH MATERIALIZED VIEW stored')
+        assert await (await copy.execute("SELECT is_called FROM calls")).fetchall() == [(False,)]
+
+
 async def test_check_on_a_restored_backup_elevates_no_code(lab: Lab, database: HostileDatabase) -> None:
     source = await Source.start(lab)
     async with await database.create(build_dsn(lab, "postgres")) as owner:
