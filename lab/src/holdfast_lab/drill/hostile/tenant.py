@@ -115,12 +115,13 @@ DO $$ BEGIN
     END LOOP;
 END $$
 """
+# The bodies lie on both sides of the bounds, and a complete analysis takes far longer than a login may be delayed.
 _DEFINITIONS_SQL: Final = """
 DO $$ BEGIN
     SET LOCAL check_function_bodies = off;
     FOR n IN 1..10 LOOP
         EXECUTE format('CREATE FUNCTION notes.huge_%s() RETURNS void LANGUAGE sql AS %L',
-                       n, repeat('synchronous_commit;', 100000));
+                       n, 'synchronous_commit;' || repeat('U&"a";', n * 50000));
     END LOOP;
     EXECUTE format('ALTER ROLE tenant IN DATABASE postgres SET search_path = %s x', repeat('fsync,', 100000));
     EXECUTE format('ALTER FUNCTION notes.huge_1 SET search_path = %s x', repeat('client_min_messages,', 50000));
