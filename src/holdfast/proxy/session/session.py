@@ -627,6 +627,8 @@ class Session(FastPath):
             return None
         self._is_forwarding = False
         if kind == m.TERMINATE:
+            if queue.head is not None and not queue.is_copying_in and self.phase is Phase.TRACKING:
+                return Stall()  # PostgreSQL executes and answers everything that precedes it
             self._flush(outgoing)
             if self.read_router is None and self.is_unblocked():  # routed input is not recorded
                 self._offer_for_reuse()
@@ -1360,7 +1362,8 @@ class Session(FastPath):
     def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
         """Process the input that has waited for the response, or else describe new prepared statements."""
         if stall is not None:
-            if self.response_queue.head is None:
+            is_copy_abandoned = self.response_queue.is_copying_in and stall.message == m.TERMINATE_MESSAGE
+            if self.response_queue.head is None or is_copy_abandoned:
                 self._end_stall(stall)
             return
         self._reset_placement()
