@@ -141,7 +141,7 @@ class SessionFuzzer:
         pool = harness.session.pool
         leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(harness.endpoint.orphans)}
         leaks["pool queue"] = 0 if pool is None else pool.waiting_count
-        permit = harness.session._admission_control.quarantine_permit
+        permit = harness.session.permits.quarantine
         leaks["on probation"] = int(permit is not None and permit.entry is not None)
         assert not any(leaks.values()), leaks
         harness.backends.clear()

@@ -9,15 +9,18 @@ from collections.abc import Iterator
 from tests.support.project_files import ROOT, syntax_of
 
 PROXY = ROOT / "src/holdfast/proxy"
-SESSION_CLASSES = ("base.py", "fast_path.py", "session.py")
+SESSION_CLASSES = ("fast_path.py", "permits.py", "server_links.py", "session.py")
 OWNED_BY_SESSION = {
     *("activity", "batch", "permit", "replies", "requests", "response_queue", "state", "timer", "usage", "_stats"),
     *("backend_state", "names", "pool_handle", "read", "routed", "server", "sock", "throttle"),
+    *("current", "delivery", "exchange", "fast_path", "link", "links", "_exchange", "_links", "_permits", "_timer"),
+    *("permits", "stats"),
 }
-"""The trackers and connections, whose classes are in lower packages. No stage belongs here."""
+"""The session's members, and the trackers and connections of lower packages. No stage belongs here."""
 OWNED_BY_MODULE = {
     "canary.py": {"traffic", "_replicas"},
     "commit_tracking.py": {"batch", "_batch", "commit", "response"},
+    "confirmation.py": {"delivery"},
     "injected_messages.py": {"response"},
     "preflight.py": {"response"},
     "read_routing.py": {"replica", "_database"},
@@ -61,9 +64,26 @@ def test_one_function_changes_the_phase() -> None:
         for path in (PROXY / "session").glob("*.py")
         for node in ast.walk(syntax_of(path))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and any(field.attr in ("_phase", "_phase_data") for field in iter_assigned_fields(node))
+        and any(field.attr in ("phase", "_phase", "_phase_data") for field in iter_assigned_fields(node))
     }
-    assert functions == {("base.py", "__init__"), ("base.py", "_set_phase")}
+    owners = {"session.py": "_move_to", "fast_path.py": "_set_phase"}
+    assert functions == {*owners.items(), *((module, "__init__") for module in owners)}
+
+
+def list_calling_files(pattern: str) -> list[str]:
+    """Return the name of a file for each call in it that matches ``pattern``."""
+    return [path.name for path in sorted(PROXY.rglob("*.py")) for _ in re.findall(pattern + r"\(", path.read_text())]
+
+
+def test_one_caller_leaves_the_fast_path() -> None:
+    assert list_calling_files(r"\.fall_back") == ["session.py"]
+
+
+def test_one_module_returns_the_permits_of_a_session() -> None:
+    """The fast path repeats the case of a completed transaction, and an orphan has outlived its session."""
+    callers = list_calling_files(r"admission\.(?:release\w*|defer|withdraw)")
+    assert set(callers) == {"permits.py", "fast_path.py", "orphans.py"}
+    assert callers.count("fast_path.py") == 1
 
 
 def test_no_other_object_assigns_a_field_of_a_session() -> None:
@@ -71,7 +91,9 @@ def test_no_other_object_assigns_a_field_of_a_session() -> None:
 
 
 def test_one_module_attaches_and_detaches_servers() -> None:
-    assert list_assigning_files(r"^self\.(server|routed|pool_handle|_parked)$", "session") == {"session/base.py"}
+    assert list_assigning_files(r"(?<!timer)\.(server|routed|pool_handle|parked|current)$", "session") == {
+        "session/server_links.py"
+    }
     assert list_assigning_files(r"replies\.queue$") == set()
 
 

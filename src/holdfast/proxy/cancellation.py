@@ -99,7 +99,7 @@ class Cancellation:
     """One cancel request for what ``session`` is running on ``server`` at the time of construction."""
 
     def __init__(self, session: Session, server: ServerConnection, sampler: BackendWaitSampler) -> None:
-        queue = session.response_queue
+        queue = session.exchange.queue
         self._session = session
         self._server = server
         self._sampler = sampler
@@ -144,7 +144,7 @@ class Cancellation:
         """Return whether the request could only hit a later statement. One whose client has left may still run."""
         if self._session.server is not self._server or self._last_response is None:
             return False
-        queue = self._session.response_queue
+        queue = self._session.exchange.queue
         if self._is_batch_open:
             return queue.head is None and not queue.in_batch
         return self._last_response not in queue.pending()

@@ -59,6 +59,7 @@ from holdfast.proxy.errors import build_pinned_session_error, build_unverified_l
 from holdfast.proxy.net.dead_peer import probe_peer
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
+from holdfast.proxy.net.reactor import discard_data
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
 from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
 from holdfast.proxy.pool.reuse import ReuseCandidate
@@ -319,7 +320,7 @@ class ProxyClient(asyncio.Protocol):
             return False
         if isinstance(self._transport, SocketTransport):
             self._transport.socket.data_handler = None
-            self._transport.socket.data_callback = lambda data: None
+            self._transport.socket.data_callback = discard_data
         self.pause_reading(False)
         return True
 
@@ -350,7 +351,7 @@ class ProxyClient(asyncio.Protocol):
                 return
             self._context.unregister_session(old)
             if (pins := list_fatal_pins(old)) or data is None:
-                loss = classify_connection_loss(old.response_queue)
+                loss = classify_connection_loss(old.exchange.queue)
                 old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
                 old = None
         self._login_version = self._role = None  # they describe the other cluster
@@ -371,7 +372,7 @@ class ProxyClient(asyncio.Protocol):
             if data:
                 self.pause_reading(False)
                 session.on_client_data(data)
-            elif session.state.channels:
+            elif session.exchange.state.channels:
                 session.resume_input()
 
     def restart_login(self) -> None:
@@ -798,12 +799,12 @@ class ProxyClient(asyncio.Protocol):
             process_id, secret = context.issue_cancel_key(login, server)
             session.set_cancel_key(process_id, secret)
             if candidate is not None:
-                session.allow_reuse(candidate, server)
+                session.links.allow_reuse(candidate, server)
         if server is not None:
             parameters = dict(server.parameters)
-            context.cache_parameters((key, session.pool_key.role if is_pooled else None), parameters)
+            context.cache_parameters((key, session.links.pool_key.role if is_pooled else None), parameters)
         else:
-            if not session.pool_key.role.role_id:
+            if not session.links.pool_key.role.role_id:
                 session.accept_role(versions.get_latest(login.user, login.database))
             application_name = login.parameters.get(_APPLICATION_NAME, "")
             parameters = {**(cached_parameters or {}), _APPLICATION_NAME: application_name}
@@ -854,7 +855,7 @@ class ProxyClient(asyncio.Protocol):
         self._steps = self._provisional = self._role = None
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket
-            session.attach_socket(self._transport.socket)
+            session.fast_path.attach_socket(self._transport.socket)
         session.start(server, parameters)
         self._attach_handler(session)
 
@@ -869,7 +870,7 @@ class ProxyClient(asyncio.Protocol):
     def _attach_handler(self, session: ClientHandler) -> None:
         """Send all further input to ``session``, including data that arrived before the login completed."""
         self.session = session
-        if isinstance(self._transport, SocketTransport):
+        if isinstance(self._transport, SocketTransport) and not isinstance(session, Session):
             self._transport.socket.data_callback = session.on_client_data
         data = bytes(self._buffer)
         self._buffer = _UNUSED_BUFFER

@@ -171,5 +171,5 @@ def _describe_session(session: Session) -> str:
     login = session.login
     application = login.parameters.get("application_name") or "an application without a name"
     backend = "" if session.server is None else f", backend {session.server.process_id}"
-    backlog = ", not reading its results" if session.is_client_backlogged else ""
+    backlog = ", not reading its results" if session.links.is_client_backlogged else ""
     return f"{application} (user {login.user}{backend}{backlog})"

@@ -599,7 +599,7 @@ class Proxy:
     def _apply_shedding(self) -> None:
         for session in list(self._sessions.values()):
             if session.may_be_shed:
-                session.fall_back()
+                session.track_messages()
 
     def _record_event(self, kind: str, rule: str | None, detail: dict[str, JsonValue]) -> None:
         self._event_log.record(kind, self.routing.epoch, rule, timestamp=None, **detail)

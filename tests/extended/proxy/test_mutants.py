@@ -60,7 +60,7 @@ FOUND_BY_GENERATOR = {
     ),
     "answered-read-is-resent": Mutant(
         "proxy/session/session.py",
-        "self.attempt.record_response(output)",
+        "self.exchange.attempt.record_response(output)",
         "pass",
         "malformed response",
     ),
@@ -71,8 +71,8 @@ FOUND_BY_GENERATOR = {
         "stale read",
     ),
     "loss-keeps-admission-permit": Mutant(
-        "proxy/session/base.py",
-        "self.endpoint.admission.release_lost(self.permit)",
+        "proxy/session/permits.py",
+        "endpoint.admission.release_lost(self.admission)",
         "pass",
         "leak: admission permits",
     ),
@@ -83,7 +83,7 @@ FOUND_BY_GENERATOR = {
         "leak: throttle permits|no response",
     ),
     "parked-connection-stays-open": Mutant(
-        "proxy/session/base.py",
+        "proxy/session/server_links.py",
         "parked.close()",
         "pass",
         "leak: a connection outside the pools",

@@ -127,4 +127,4 @@ async def test_temporary_object_counts_for_its_own_session(
     await client.execute("select 1")
     assert pooled.proxy is not None
     (session,) = pooled.proxy._sessions.values()
-    assert session.state.pins
+    assert session.exchange.state.pins

@@ -395,8 +395,8 @@ async def test_deallocated_and_failed_statements_leave_no_state(pooled: Pooled, 
         await raw.ask(f"deallocate s{number}")
         await raw.send(parse(f"wrong{number}", f"select {number} wrong wrong"), m.SYNC_MESSAGE)
     (proxy_session,) = proxy._sessions.values()
-    assert proxy_session.requests.texts == {}
-    assert proxy_session.state._dropped is None
+    assert proxy_session.exchange.requests.texts == {}
+    assert proxy_session.exchange.state._dropped is None
     raw.writer.close()
 
 

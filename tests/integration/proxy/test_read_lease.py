@@ -56,7 +56,7 @@ async def test_renewal_leaves_a_statement_on_the_fast_path(cluster: Cluster, sha
         running = asyncio.create_task(fetch(connection, "select pg_sleep(60)"))
         await wait_until_active(shared_primary, "select pg_sleep(60)")
         await proxy._read_lease._renew()
-        assert session.fast_batch.data
+        assert session.exchange.fast_batch.data
         running.cancel()
         await asyncio.wait((running,))
 

@@ -148,7 +148,7 @@ def backdate_read(pair: Pair) -> None:
     """Make the only session's standby read too old to be retried."""
     (proxy_session,) = pair.proxy._sessions.values()
     assert proxy_session.read_router is not None
-    proxy_session.sent_s -= ProxyTimeouts.max_retryable_read_ms / 1000
+    proxy_session.exchange.sent_s -= ProxyTimeouts.max_retryable_read_ms / 1000
 
 
 async def test_read_lost_on_standby_and_primary_is_not_retried_again(pooled_pair: Pair) -> None:

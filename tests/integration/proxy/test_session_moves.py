@@ -78,7 +78,7 @@ async def exchange(client: RawClient, messages: bytes, count: int) -> list[bytes
 
 async def lose_connections(trio: ThreeNodeCluster) -> None:
     sessions = trio.proxy._sessions.values()
-    await until(lambda: all(session.response_queue.head is None for session in sessions))
+    await until(lambda: all(session.exchange.queue.head is None for session in sessions))
     for session in list(sessions):
         if session.server is not None:
             session.server.abort("crash")
@@ -103,7 +103,7 @@ async def test_batch_with_a_portal_or_a_result_is_work_in_progress(trio: ThreeNo
     await exchange(await trio.connect(), UNNAMED + execute("", "1") + m.message(m.CLOSE, b"P\0") + FLUSH, 5)
     for session in trio.proxy._sessions.values():
         assert not session.prepare_move()
-        assert session.response_queue.in_batch
+        assert session.exchange.queue.in_batch
 
 
 @with_session_pooling
@@ -270,8 +270,8 @@ async def test_wait_for_a_standby_ends_while_the_values_are_saved(
     session.server.pause_reading(True)
     assert not session.prepare_move()
     may_continue.set()
-    await until(lambda: session.phase is Phase.CHECKING)
-    assert session.routed is None
+    await until(lambda: session.inspection is not None)
+    assert session.link.routed is None
     session.server.pause_reading(False)
     await response
     await trio.replace_connections()
@@ -306,7 +306,7 @@ async def test_read_on_a_standby_does_not_delay_a_move(trio: ThreeNodeCluster) -
     has_run_on_fast_path = False
     while not has_run_on_fast_path:  # that needs a standby connection and a current catalog
         session.on_client_data(m.query("select 1"))
-        has_run_on_fast_path = session.routed is not None and session.phase is Phase.FAST_RUNNING
+        has_run_on_fast_path = session.link.routed is not None and session.fast_path.has_batch
         assert not has_run_on_fast_path or session.prepare_move()
         assert await exchange(client, b"", 4) == [b"T", b"D", b"C", b"Z"]
 

@@ -453,7 +453,7 @@ async def test_late_discovery_verifies_idle_session(
         catalog._check_idle()
         assert running_cluster.proxy is not None
         (proxy_session,) = running_cluster.proxy._sessions.values()
-        await until(lambda: "my.tenant" in proxy_session.state.settings)
+        await until(lambda: "my.tenant" in proxy_session.exchange.state.settings)
     finally:
         shared_primary.query("drop schema state cascade", "app")
 

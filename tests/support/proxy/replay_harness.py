@@ -91,8 +91,10 @@ class ReplayHarness(SessionHarness):
         server = backend.connection
         server.write(b"".join(step.message for step in self.session.get_replay_steps(server)))
         backend.listen()
-        status = self.session.response_queue.status
-        server.status = status if status == m.IDLE or self.session.attempt.preamble else m.IN_FAILED_TRANSACTION
+        status = self.session.exchange.queue.status
+        server.status = (
+            status if status == m.IDLE or self.session.exchange.attempt.preamble else m.IN_FAILED_TRANSACTION
+        )
         backend._status = server.status
         backend.pending.clear()
         if (pool := self.session.pool) is not None:

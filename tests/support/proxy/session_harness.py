@@ -34,7 +34,7 @@ from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.decisions import Wait
-from holdfast.proxy.session.phase import FAST_BATCH_PHASES
+from holdfast.proxy.session.delivery import Withholding
 from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
@@ -44,8 +44,8 @@ from tests.support.proxy.fake_backend import Backend, Sink
 class SkippedStateCheck(StateCheck):
     """State check for fake servers, which have no catalog."""
 
-    def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> None:
-        self._session.activity.clear()
+    def begin(self, terminate: Callable[[m.ErrorReport], None]) -> None:
+        self._session.link.activity.clear()
 
 
 class ObservedSession(Session):
@@ -60,13 +60,18 @@ class ObservedSession(Session):
     def is_fast_path_allowed(self) -> bool:
         return self.may_use_fast_path and super().is_fast_path_allowed
 
+    @property
+    def _waiter(self) -> PoolWaiter | None:
+        wait = self.fast_path.wait
+        return wait if isinstance(wait, PoolWaiter) else None
+
     def _start_wait(self, wait: Wait) -> None:
         self.waits_for_server = getattr(wait.until, "func", wait.until) in (self._acquire_server, acquire_for_retry)
         super()._start_wait(wait)
 
-    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
+    def wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.task_waiter = waiter
-        super()._wait_for_server_in_task(data, waiter)
+        super().wait_for_server_in_task(data, waiter)
 
     def abandon_task_waiter(self) -> None:
         """Do what the wait task's done callback would do."""
@@ -143,17 +148,11 @@ class SessionHarness:
         self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!", UNKNOWN_ROLE_VERSION)
         self.session._state_check = SkippedStateCheck(self.session)
         self.session.may_use_fast_path = self._fast
-        self.session.catalog.due_s = self.session.catalog.budget_available_s = math.inf
-        fall_back = self.session.fall_back
-
-        def count() -> None:
-            self.fallbacks += bool(self.session.fast_batch.data)
-            fall_back()
-
-        self.session.fall_back = count  # type: ignore[method-assign]
+        self.session.link.catalog.due_s = self.session.link.catalog.budget_available_s = math.inf
         self.client.session, self.client.timer, self.client.output = self.session, self.session.timer, self.sink
         self.backends: list[Backend] = []
         self.held_back = b""
+        self._had_fast_batch = False
         self.fast_batches = self.fallbacks = self.waits = self.admission_waits = self.admission_timeouts = 0
         if self.session.pool is None:
             self.session.start(self._new_server().connection, {"x": "y"})
@@ -193,7 +192,7 @@ class SessionHarness:
         self.held_back = data[len(data) - kept :]
         if kept < len(data):
             self.client.data_received(data[: len(data) - kept])
-            self.fast_batches += bool(self.session.fast_batch.data)
+            self.fast_batches += bool(self.session.exchange.fast_batch.data)
 
     def answer(self, percent: int) -> None:
         """Deliver ``percent`` of each server's pending output."""
@@ -214,7 +213,7 @@ class SessionHarness:
         """Give a server to the session if it waits for one; otherwise add one to the pool."""
         session = self.session
         pool = session.pool
-        is_held_up = session.is_client_backlogged or not self.lease.is_valid()
+        is_held_up = session.links.is_client_backlogged or not self.lease.is_valid()
         if pool is not None and is_held_up and self.endpoint.admission.limiter.limit == 0:
             # Only the general path waits for a connection before admission, so only it would pause or keep this one.
             return
@@ -225,7 +224,7 @@ class SessionHarness:
             self._new_pooled()
             return
         if not self.lease.is_valid():
-            session.fall_back()
+            session.track_messages()
         session.abandon_task_waiter()
         backend = self._new_server()
         if session.pool is not None:
@@ -272,7 +271,7 @@ class SessionHarness:
             admission_wait.set_result(m.error("53400", "it waited for too long"))
             self._resume_after_admission(admission_wait)
         elif session._waiter is not None:
-            session.on_wait_timeout()
+            session.fast_path.on_wait_timeout()
         elif session._wait_task is not None:
             self._cancel_wait(session._wait_task)
             session.rejection = self.endpoint.record_wait_timeout(session.pool, session.traffic_class)
@@ -305,7 +304,7 @@ class SessionHarness:
         session.rejection = waiting.result()
         if session.rejection is not None:
             self.endpoint.counters.record_shed(session.traffic_class)
-        if session.server is None and session.pool_handle is None:
+        if session.server is None and session.link.pool_handle is None:
             self.endpoint.admission.release_unused(session.permit)
         session._resume_after_wait(None)
 
@@ -361,7 +360,7 @@ class SessionHarness:
 
     def fall_back(self) -> None:
         """Force the session onto the general path."""
-        self.session.fall_back()
+        self.session.track_messages()
 
     def disconnect_client(self) -> None:
         self.session.on_client_lost()
@@ -370,7 +369,10 @@ class SessionHarness:
     def observe(self) -> tuple[object, ...]:
         """Run deferred callbacks, and return everything that the client and the servers have received."""
         self._soon.run()
-        assert bool(self.session.fast_batch.data) is (self.session.phase in FAST_BATCH_PHASES)
+        is_tracked = self.session.exchange.queue.head is not None or self.session._wait_task is not None
+        self.fallbacks += self._had_fast_batch and is_tracked
+        self._had_fast_batch = self.session.fast_path.has_batch
+        assert bool(self.session.exchange.fast_batch.data) is self.session.fast_path.has_batch
         if self.session._waiter is None and self.session._wait_task is None:
             self.session.abandon_task_waiter()  # the wait was canceled after a connection had been assigned
             self._leave_wait_queue()
@@ -395,14 +397,19 @@ class SessionHarness:
     def dump_state(self) -> dict[str, object]:
         """Return the session's complete state, after falling back to the general path."""
         session = self.session
-        session.fall_back()
-        queue, state, replies, pool_handle = session.response_queue, session.state, session.replies, session.pool_handle
+        session.track_messages()
+        queue, state, replies, pool_handle = (
+            session.exchange.queue,
+            session.exchange.state,
+            session.exchange.replies,
+            session.link.pool_handle,
+        )
         names = pool_handle.names if pool_handle is not None else None
         ids = {id(backend.connection): number for number, backend in enumerate(self.backends)}
         pool = session.pool
         # During a wait, the two paths may differ in whether a pool slot is reserved and admission is granted.
         waits, limiter = session._wait_task is not None, self.endpoint.admission.limiter
-        permit = session._admission_control.quarantine_permit
+        permit = session.permits.quarantine
         return {
             "queue": (queue.status, queue.in_batch, queue.is_skipping, queue.has_executed, queue.batch_failed),
             "copying": (queue.is_copying_in, queue.has_ignored_syncs),
@@ -411,15 +418,15 @@ class SessionHarness:
             "loss": classify_connection_loss(queue),
             "reported_parameters": replies.reported_parameters,
             "given up": (replies.abandon_reason, replies.is_commit_unconfirmed),
-            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, session.client_parser._buffer),
+            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, session.exchange.parser._buffer),
             "settings": list(state.settings.items()),
             "prepared": state.prepared,
             "by sql": state.prepared_by_sql,
             "pins": state.pins,
             "uncommitted": state._uncommitted,
             "mark": state.settings_key,
-            "texts": session.requests.texts,
-            "portals": session.requests.portals,
+            "texts": session.exchange.requests.texts,
+            "portals": session.exchange.requests.portals,
             "names": None if names is None else (names._definitions, names._pending_parses, names._has_unnamed),
             "held": [
                 (held.application_name, held.settings, list(held.prepared))
@@ -437,7 +444,7 @@ class SessionHarness:
             "counters": self._counted(),
             "flags": (
                 session.phase,
-                session._confirmation.withheld,
+                session.delivery.peek(Withholding.UNCONFIRMED),
                 session._unreported_loss,
                 session.rejection,
             ),

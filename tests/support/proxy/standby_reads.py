@@ -98,7 +98,7 @@ class RoutedHarness(SessionHarness):
     def __init__(self) -> None:
         super().__init__("session", fast=True)
         parameters = {"x": "y", "standard_conforming_strings": "on"}
-        self.session.replies.set_reported_parameters(parameters)
+        self.session.exchange.replies.set_reported_parameters(parameters)
         replicas = self.endpoint.replicas
         replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
         self.endpoint.replays.effects.rate = self._rate  # type: ignore[method-assign,assignment]
@@ -140,7 +140,7 @@ class RoutedHarness(SessionHarness):
 
     @property
     def key(self) -> PoolKey:
-        return self.session.pool_key
+        return self.session.links.pool_key
 
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:
         """Record the WAL positions of both servers. By default, the standby has replayed everything."""

@@ -210,16 +210,16 @@ async def test_write_outside_a_block_is_sent_unchanged_and_stays_in_doubt(statem
 async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() -> None:
     session = [*BLOCK[:-1], m.query("set x = 1"), m.query("commit")]
     _, harness = await lose(session, 0, TransactionOutcome.COMMITTED)
-    assert list(harness.session.state.settings) == ["x"]
+    assert list(harness.session.exchange.state.settings) == ["x"]
     _, harness = await lose(session, 0, TransactionOutcome.ABORTED)
-    assert not harness.session.state.settings
+    assert not harness.session.exchange.state.settings
 
 
 async def test_statement_prepared_by_a_resolved_commit_is_kept() -> None:
     commit = parsed(b"s1", b"commit") + executed(b"s1") + m.SYNC_MESSAGE
     output, harness = await lose([*BLOCK[:-1], commit], 0, TransactionOutcome.COMMITTED)
     assert output.startswith(m.message(m.PARSE_COMPLETE))
-    assert harness.session.state.prepared[b"s1"] == parsed(b"s1", b"commit")
+    assert harness.session.exchange.state.prepared[b"s1"] == parsed(b"s1", b"commit")
 
 
 async def test_resolved_commit_that_pins_the_session_ends_it() -> None:
@@ -263,10 +263,10 @@ async def test_batch_whose_sync_was_discarded_does_not_affect_the_next() -> None
         harness.send(m.query("begin; insert into t values (1)"), 0)
         harness.observe()
         harness.answer(100)
-        harness.session._get_commit_tracking()._batch.has_transaction_end = True
+        harness.session.get_commit_tracking()._batch.has_transaction_end = True
         harness.send(EXTENDED_COMMIT, 0)
         harness.fall_back()
-        assert any(response.token is not None for response in harness.session.response_queue.pending())
+        assert any(response.token is not None for response in harness.session.exchange.queue.pending())
         harness.observe()
         harness.answer(100)
         assert harness.sink.written.endswith(COMMITTED + READY)

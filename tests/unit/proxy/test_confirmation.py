@@ -22,8 +22,8 @@ def choose_for_slow(sql: bytes, *, is_in_block: bool) -> CommitRequirement | Non
             )
         harness.send(m.query(sql), 0)
         harness.endpoint.routing.cluster_state = Mock(region=None, committed=Mock(quorum=Mock(num_sync=1)))
-        harness.session.sent_s -= SLOW_COMMIT_S
-        return harness.session._choose_requirement()
+        harness.session.exchange.sent_s -= SLOW_COMMIT_S
+        return harness.session.choose_requirement()
 
 
 @pytest.mark.parametrize("sql", [b"UPDATE t SET a = 1;", b"\n insert into t values (1)", b"select f()"])

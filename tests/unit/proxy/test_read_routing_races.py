@@ -58,10 +58,10 @@ async def test_read_that_failed_on_standby_counts_as_possible_write(harness: Rou
 
 
 async def test_read_whose_token_wait_failed_counts_as_possible_write(harness: RoutedHarness) -> None:
-    harness.session.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:F/0'"}
+    harness.session.exchange.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:F/0'"}
     assert await harness.ask(m.query("select 1 from hidden")) is None
     harness.sampled()
-    harness.session.state.proxy_settings = {}
+    harness.session.exchange.state.proxy_settings = {}
     (waiting,) = [task for task in [harness.session._wait_task] if task is not None]
     harness.standby.connection.abort("gone")
     harness.sampled()
@@ -71,7 +71,7 @@ async def test_read_whose_token_wait_failed_counts_as_possible_write(harness: Ro
 
 
 async def test_read_quarantined_during_token_wait_goes_to_primary(harness: RoutedHarness) -> None:
-    harness.session.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:0/C8'"}
+    harness.session.exchange.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:0/C8'"}
     assert await harness.ask(READ) is None
     waiting = harness.session._wait_task
     assert waiting is not None
@@ -89,7 +89,7 @@ async def test_long_unanswered_read_is_retried_on_primary_unless_standby_is_down
 ) -> None:
     """The statement may have crashed the standby, although its own connection is still open."""
     harness.client.data_received(READ)
-    harness.session.sent_s -= 60
+    harness.session.exchange.sent_s -= 60
     sampler = harness.replica.sampler
     sampler.failures, sampler.is_down = 2, is_down
     harness.endpoint.replicas.on_sample_failure(sampler)
@@ -101,10 +101,10 @@ async def test_long_unanswered_read_is_retried_on_primary_unless_standby_is_down
 async def test_lost_parse_drops_the_previous_unnamed_statement(harness: RoutedHarness) -> None:
     await harness.ask(PARSE_UNNAMED + RUN_UNNAMED)
     harness.client.data_received(PARSE_UNNAMED + RUN_UNNAMED)
-    harness.session.sent_s -= 60
+    harness.session.exchange.sent_s -= 60
     harness.standby.connection.abort("gone")
     assert not harness.primary.sink.written
-    assert b"" not in harness.session.state.prepared
+    assert b"" not in harness.session.exchange.state.prepared
 
 
 async def test_unanswered_read_goes_to_primary_when_standby_is_excluded(harness: RoutedHarness) -> None:
@@ -200,7 +200,7 @@ async def test_read_only_prepared_statement_runs_on_standby(harness: RoutedHarne
 
 
 async def test_settings_rejected_by_standby_are_not_retried_immediately(harness: RoutedHarness) -> None:
-    harness.session.state.settings["transaction_isolation"] = "set transaction_isolation = 1/0"
+    harness.session.exchange.state.settings["transaction_isolation"] = "set transaction_isolation = 1/0"
     assert await harness.ask(READ) is harness.primary
     assert harness.standby.sink.written
     assert not harness.standby.connection.is_open  # its state is unknown
@@ -208,15 +208,15 @@ async def test_settings_rejected_by_standby_are_not_retried_immediately(harness:
     reader = harness.new_reader()
     assert await harness.ask(m.query("select 2")) is harness.primary
     assert not reader.sink.written
-    harness.session.state.settings.clear()
-    harness.session.state._settings_key_cache = None
+    harness.session.exchange.state.settings.clear()
+    harness.session.exchange.state._settings_key_cache = None
     harness.sampled()
     assert await harness.ask(READ) is reader
 
 
 async def test_read_does_not_wait_if_token_is_replayed(harness: RoutedHarness) -> None:
     """A read never waits for the session's own writes to be replayed."""
-    harness.session.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:0/32'"}
+    harness.session.exchange.state.proxy_settings = {"holdfast.wait_for": "set holdfast.wait_for = '1:0/32'"}
     assert await harness.ask(READ) is harness.standby
     assert await harness.ask(m.query("insert into t")) is harness.primary
     assert await harness.ask(READ) is harness.primary
@@ -230,7 +230,7 @@ async def test_canceled_read_is_not_retried_when_standby_is_lost(harness: Routed
     assert b"C57P01" in harness.sink.written
     assert harness.sink.written.endswith(m.ready_for_query(m.IDLE))
     assert not harness.primary.sink.written
-    assert b"" not in harness.session.state.prepared
+    assert b"" not in harness.session.exchange.state.prepared
 
 
 async def test_connection_with_unconfirmed_cancel_is_not_reused(harness: RoutedHarness) -> None:

@@ -8,7 +8,6 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
-from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.session import _CANCEL_ERROR
 from holdfast.proxy.session.throttling import ThrottleCancellation
 from tests.support.proxy.replay_harness import ReplayHarness
@@ -68,7 +67,7 @@ async def test_bind_after_a_rejected_parse_does_not_run_the_previous_statement(p
 async def test_session_ends_after_a_resolved_commit_that_may_have_changed_its_state() -> None:
     async with ReplayHarness() as harness:
         harness.outcome = TransactionOutcome.COMMITTED
-        harness.session.catalog.hazards = Hazards({b"dynamic_view": StateChangeRisk.POSSIBLE})
+        harness.session.link.catalog.hazards = Hazards({b"dynamic_view": StateChangeRisk.POSSIBLE})
         await harness.run("begin", INSERT, "select 1 from dynamic_view")
         harness.start("commit")
         output = await harness.fail_over()
@@ -82,7 +81,7 @@ async def test_cancel_reaches_a_statement_that_waits_for_a_state_check() -> None
 
     async with ReplayHarness() as harness:
         backend = harness.backends[0]
-        harness.session._move_to(Phase.CHECKING, Inspection(check(), backend.connection.write))
+        harness.session.inspection = Inspection(check(), backend.connection.write)
         harness.start(INSERT)
         harness.cancel()
         await harness.settle()

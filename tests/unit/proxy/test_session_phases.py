@@ -8,9 +8,9 @@ import pytest
 
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
-from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.decisions import Wait
-from holdfast.proxy.session.phase import FAST_BATCH_PHASES, MOVES, IllegalMoveError, Phase
+from holdfast.proxy.session.phase import MOVES, IllegalMoveError, Phase
+from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import parsed
@@ -34,9 +34,8 @@ def find_paths(start: Phase) -> dict[Phase, list[Phase]]:
 async def test_move_succeeds_only_if_the_table_lists_it(source: Phase) -> None:
     async with open_harness("session") as harness:
         for target in Phase:
-            session = SessionBase(
-                harness.client, harness.endpoint, harness.session.login, harness.session.pool_key.role
-            )
+            role = harness.session.links.pool_key.role
+            session = Session(harness.client, harness.endpoint, harness.session.login, 1, b"key!", role)
             for step in find_paths(session.phase)[source]:
                 session._move_to(step, "old")
             expected = source, session._phase_data
@@ -49,35 +48,32 @@ async def test_move_succeeds_only_if_the_table_lists_it(source: Phase) -> None:
             assert (session.phase, session._phase_data) == expected
 
 
-def test_session_can_close_in_exactly_the_phases_of_the_general_path() -> None:
-    others = {phase for phase in Phase if Phase.CLOSED not in MOVES[phase]}
-    assert others == FAST_BATCH_PHASES | {Phase.FAST_READY, Phase.CLOSED}
+def test_session_can_close_in_every_phase() -> None:
+    assert [phase for phase in Phase if Phase.CLOSED not in MOVES[phase]] == [Phase.CLOSED]
 
 
 def test_ending_session_never_continues() -> None:
     assert find_paths(Phase.ENDING).keys() == {Phase.ENDING, Phase.CLOSED}
 
 
-async def test_omitted_fall_back_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_move_beside_a_fast_batch_raises() -> None:
     async with open_harness("session") as harness:
         harness.send(QUERY, 0)
-        with monkeypatch.context() as patch:
-            patch.setattr(harness.session, "fall_back", lambda: None)
-            with pytest.raises(IllegalMoveError, match="FAST_RUNNING to CLOSED"):
-                harness.session.on_client_lost()
+        with pytest.raises(IllegalMoveError, match="TRACKING to CLOSED"):
+            harness.session._move_to(Phase.CLOSED)
 
 
 @pytest.mark.parametrize(
     "steps",
     [
-        [("answer", Phase.WAITING), ("admit", Phase.TRACKING)],
-        [("admit", Phase.CHECKING), ("answer", Phase.TRACKING)],
-        [("disconnect", Phase.CLOSED), ("admit", Phase.CLOSED)],
+        [("answer", Phase.WAITING, False), ("admit", Phase.TRACKING, False)],
+        [("admit", Phase.TRACKING, True), ("answer", Phase.TRACKING, False)],
+        [("disconnect", Phase.CLOSED, False), ("admit", Phase.CLOSED, False)],
     ],
     ids=lambda steps: steps[0][0],
 )
 async def test_pipelined_statement_is_sent_only_after_its_wait_and_a_state_check(
-    steps: list[tuple[str, Phase]], monkeypatch: pytest.MonkeyPatch
+    steps: list[tuple[str, Phase, bool]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def check() -> InspectionSteps:
         yield m.SYNC_MESSAGE, lambda row: None
@@ -86,7 +82,7 @@ async def test_pipelined_statement_is_sent_only_after_its_wait_and_a_state_check
         session = harness.session
         other = start_probation(harness)
         write = harness.backends[0].connection.write
-        monkeypatch.setattr(session._state_check, "begin", lambda response, terminate: Inspection(check(), write))
+        monkeypatch.setattr(session._state_check, "begin", lambda terminate: Inspection(check(), write))
         events = {
             "answer": lambda: harness.answer(100),
             "admit": lambda: harness.endpoint.quarantine.release(other),
@@ -95,12 +91,12 @@ async def test_pipelined_statement_is_sent_only_after_its_wait_and_a_state_check
         harness.send(m.query(INSERT) + QUERY, 0)
         task = session._wait_task
         assert task is not None
-        for event, phase in [("answer", Phase.CHECKING_AND_WAITING), *steps]:
+        for event, phase, is_checking in [("answer", Phase.WAITING, True), *steps]:
             harness.observe()
             events[event]()
             await yield_to_loop()
-            assert session.phase is phase
-            assert count_sent(harness, QUERY) == (phase is Phase.TRACKING)
+            assert (session.phase, session.inspection is not None) == (phase, is_checking)
+            assert count_sent(harness, QUERY) == (phase is Phase.TRACKING and not is_checking)
         assert task.cancelled() is session.is_closed
 
 
@@ -124,7 +120,7 @@ async def test_late_response_to_a_sync_during_copy_does_not_disturb_a_rejected_b
     async with open_harness("session") as harness:
         session = harness.session
         session._state_check = StateCheck(session)
-        session.catalog.due_s = 0.0
+        session.link.catalog.due_s = 0.0
         server = harness.backends[0].connection
         harness.send(m.query("copy t from stdin") + m.SYNC_MESSAGE, 0)
         server.data_received(m.message(m.COPY_IN, b"\0\0\0") + m.error("P0001", "trigger failed").encode() + ready)
@@ -146,7 +142,7 @@ async def test_illegal_move_disconnects_the_client_and_leaks_nothing(pooling: st
         session = harness.session
         harness.send(m.query(INSERT), 0)
         tasks = asyncio.all_tasks()
-        with pytest.raises(IllegalMoveError, match="FAST_RUNNING to WAITING"):
+        with pytest.raises(IllegalMoveError, match="TRACKING to WAITING"):
             session._start_wait(Wait(asyncio.get_running_loop().create_future))
         await yield_to_loop()
         assert (harness.sink.is_closing(), asyncio.all_tasks()) == (True, tasks)

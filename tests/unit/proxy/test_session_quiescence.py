@@ -96,7 +96,7 @@ class ContendedHarness(SessionHarness):
     def kept(self) -> dict[str, object]:
         """Return the counts that must be zero once the session has ended."""
         session, endpoint, pool = self.session, self.endpoint, self.session.pool
-        permit = session._admission_control.quarantine_permit
+        permit = session.permits.quarantine
         entry = None if permit is None else permit.entry
         return {
             "waits": session._wait_task is not None or session._waiter is not None,

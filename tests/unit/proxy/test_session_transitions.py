@@ -225,7 +225,7 @@ async def test_portals_are_forgotten_with_their_transaction(fast: bool) -> None:
         harness.send(parsed(b"", SUSPECT) + executed(b"", b"p%d" % number) + m.SYNC_MESSAGE, 0)
         harness.observe()
         harness.answer(100)
-    assert not harness.session.requests.portals
+    assert not harness.session.exchange.requests.portals
     harness.close()
 
 
@@ -328,7 +328,7 @@ async def test_skipped_parse_does_not_replace_the_text_of_a_statement() -> None:
         harness.send(parsed(b"", b"select 1/0") + executed(b"") + parsed(b"", b"select 1") + m.SYNC_MESSAGE, 0)
         harness.observe()
         harness.answer(100)
-        assert harness.session.requests.texts == {b"": b"select 1/0"}
+        assert harness.session.exchange.requests.texts == {b"": b"select 1/0"}
 
 
 async def test_loss_between_statements_is_the_fatal_answer_to_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:

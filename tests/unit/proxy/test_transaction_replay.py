@@ -103,7 +103,7 @@ async def test_client_sees_either_no_failover_or_the_same_as_without_replay(
 async def test_sessions_are_not_recorded_if_replay_is_off() -> None:
     async with ReplayHarness(entries=("off",)) as harness:
         await harness.run("begin", INSERT)
-        assert harness.session.record is None
+        assert harness.session.exchange.record is None
         await harness.fail_over()
         assert sqlstates(await harness.run("commit")) == ["57P01"]
         assert not harness.results
@@ -363,7 +363,7 @@ async def test_statements_and_settings_are_restored_as_at_begin(pooling: str) ->
         assert harness.results == {"replayed": 1}
         sent = harness.sent_after_crash
         assert sent.index(b"set x = 1") < sent.index(b"begin") < sent.index(b"set x = 2")
-        assert list(harness.session.state.prepared) == [b"new"]
+        assert list(harness.session.exchange.state.prepared) == [b"new"]
 
 
 @both_pool_modes
@@ -604,7 +604,7 @@ async def test_blocked_replay_is_rolled_back_and_canceled(monkeypatch: pytest.Mo
 async def test_long_transaction_is_not_replayed(is_pending: bool) -> None:
     async with ReplayHarness() as harness:
         harness.start(f"begin; {INSERT}")
-        harness.session.sent_s -= 6
+        harness.session.exchange.sent_s -= 6
         if not is_pending:
             await harness.settle()
         await assert_not_replayed(harness, "duration")
@@ -613,7 +613,7 @@ async def test_long_transaction_is_not_replayed(is_pending: bool) -> None:
 async def test_idle_time_does_not_count_as_execution() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT)
-        harness.session.sent_s -= 6
+        harness.session.exchange.sent_s -= 6
         harness.queue_server_output(replace(m.error("57P02", "crash"), severity="WARNING").encode(m.NOTICE))
         await harness.settle()
         await harness.fail_over()

@@ -51,8 +51,11 @@ ListOrphans = Callable[[], Sequence[tuple[Backend, Permit]]]
 class ThrottledSession(Protocol):
     """The holder of an admission permit."""
 
-    permit: Permit
-    usage: SessionUsage
+    @property
+    def permit(self) -> Permit: ...
+
+    @property
+    def usage(self) -> SessionUsage: ...
 
     @property
     def server(self) -> Backend | None: ...

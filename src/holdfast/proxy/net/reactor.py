@@ -53,6 +53,10 @@ class StreamProtocol(Protocol):
     def resume_writing(self) -> None: ...
 
 
+def discard_data(data: bytes) -> None:
+    """Ignore the data of a `Socket`, or stand for a ``data_callback`` that its ``data_handler`` replaces."""
+
+
 class DataHandler:
     """Receiver of socket data that compiled builds call as a C function, which is faster than a Python callback."""
 

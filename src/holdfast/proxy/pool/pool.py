@@ -84,7 +84,7 @@ class QueuedSession(DataHandler):
         """Take the connection, which may not have the session's state yet."""
         raise NotImplementedError
 
-    def fall_back(self) -> None:
+    def on_slot_assigned(self) -> None:
         """Continue waiting in a task; see `PoolWaiter.switch_to_task`."""
 
     def on_wait_timeout(self) -> None:
@@ -136,7 +136,7 @@ class PoolWaiter(ListNode):
     def assign_to_task(self, assigned: ServerConnection | None) -> bool:
         """Hand a connection, or a slot if None, to the waiting task. Return False if it has stopped waiting."""
         if self._session is not None:
-            self._session.fall_back()
+            self._session.on_slot_assigned()
         if self._future is None or self._future.done():
             return False
         self._future.set_result(assigned)
@@ -421,7 +421,7 @@ class Pool:
             idle_handler = server.idle_handler = IdleConnectionHandler(server)
         idle_handler.idle_since_s = now_s
         idle_handler.parser = None
-        server.attach_handler(idle_handler)
+        server.attach_handler(idle_handler, idle_handler)
         self.idle.append(server)
 
     def serve_waiters(self) -> None:

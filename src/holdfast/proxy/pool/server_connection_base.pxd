@@ -30,4 +30,4 @@ cdef class ServerConnectionBase(ListNode):
 
     cdef bint is_connected(self) except -1
 
-    cdef attach_handler(self, DataHandler session)
+    cdef attach_handler(self, object session, DataHandler handler)

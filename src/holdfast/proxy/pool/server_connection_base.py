@@ -85,8 +85,8 @@ class ServerConnectionBase(ListNode):
             self.socket.data_handler = session if isinstance(session, DataHandler) else None
             self.socket.data_callback = session.on_server_data
 
-    def attach_handler(self, session: DataHandler) -> None:
-        """Attach like `attach`, without the type check and the bound method."""
+    def attach_handler(self, session: ServerDataReceiver, handler: DataHandler) -> None:
+        """Attach like `attach`, but pass the data of a reactor socket directly to ``handler``."""
         self._session = session
         if self.socket is not None:
-            self.socket.data_handler = session
+            self.socket.data_handler = handler

@@ -12,15 +12,15 @@ from holdfast.core.sql.script import split_statements
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.core.sql.traffic_class_hint import parse_traffic_class
 from holdfast.proxy.admission.admission import AdmissionFuture
-from holdfast.proxy.admission.quarantine import QuarantinePermit
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.protocol.prerequisites import read_first_executed
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.session.decisions import Decision, Reject, Stall, Wait
+from holdfast.proxy.session.permits import WorkEnd
 from holdfast.proxy.session.read_routing import ReadRouter
-from holdfast.proxy.session.throttling import SessionThrottling, ThrottleHost
+from holdfast.proxy.session.view import SessionView
 
 _DEADLOCK_FIELD = b"\0C40P01\0"
 _UNSHED_COMMANDS = frozenset(
@@ -32,31 +32,16 @@ _UNSHED_COMMANDS = frozenset(
 class SessionAdmission:
     """A session's interface to query quarantine and admission control."""
 
-    __slots__ = ("_session", "quarantine_permit", "throttling")
+    __slots__ = ("_session",)
 
-    def __init__(self, session: ThrottleHost) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session = session
-        self.quarantine_permit: QuarantinePermit | None = None
-        self.throttling: SessionThrottling | None = None
-
-    def get_throttling(self) -> SessionThrottling:
-        self.throttling = self.throttling or SessionThrottling(self._session)
-        return self.throttling
-
-    def release_query_permits(self) -> None:
-        """Release the permits for particular queries without counting the statement as a success or a failure."""
-        if self._session.server is None or self._session.response_queue.head is None:
-            self._session.endpoint.throttle.counter.end(self._session.usage, time.monotonic() * 1000)
-        if self.throttling is not None:
-            self.throttling.release()
-        if self.quarantine_permit is not None:
-            self._session.endpoint.quarantine.release(self.quarantine_permit)
 
     @property
     def _has_locks(self) -> bool:
         """True if the session may hold locks that other sessions wait for."""
-        response_queue = self._session.response_queue
-        if response_queue.status != m.IDLE or PinReason.ADVISORY_LOCK in self._session.state.pins:
+        response_queue = self._session.exchange.queue
+        if response_queue.status != m.IDLE or PinReason.ADVISORY_LOCK in self._session.exchange.state.pins:
             return True
         return response_queue.in_batch and (
             response_queue.has_executed
@@ -71,7 +56,7 @@ class SessionAdmission:
         session = self._session
         admission = session.endpoint.admission
         result = self._check_quarantine(request) if session.endpoint.quarantine.is_enabled else None
-        needs_permit = result is None and not session.permit.is_admitted and session.routed is None
+        needs_permit = result is None and not session.permit.is_admitted and session.link.routed is None
         if needs_permit and not admission.try_admit(session.permit, force=self._has_locks):
             result = admission.enqueue(session.permit)
         if result is None:
@@ -83,8 +68,8 @@ class SessionAdmission:
     def decide_shedding(self, request: Request, router: ReadRouter | None) -> Decision:
         """Reject new work of a class that is being shed. Work that has begun may hold locks, and continues."""
         session = self._session
-        queue = session.response_queue
-        if session.routed is not None or session.attempt.earlier_loss is not None or queue.is_skipping:
+        queue = session.exchange.queue
+        if session.link.routed is not None or session.exchange.attempt.earlier_loss is not None or queue.is_skipping:
             return None
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
@@ -92,7 +77,7 @@ class SessionAdmission:
             return None
         sql = request.sql
         if request.kind in (m.DESCRIBE, m.CLOSE):  # a session survives only the rejection of a batch's first message
-            sql = read_first_executed(request.buffer, request.start, session.requests.texts)
+            sql = read_first_executed(request.buffer, request.start, session.exchange.requests.texts)
         if sql is not None and all(statement.head[0] in _UNSHED_COMMANDS for statement in split_statements(sql)):
             return None
         # Reads on standbys need the primary now and then, for example to prepare a statement.
@@ -106,8 +91,8 @@ class SessionAdmission:
         """Wait in the queue of admission control or of a query on probation."""
         session = self._session
         report = await future
-        if session.server is None and session.pool_handle is None:  # a permit is of no use without a server
-            session.endpoint.admission.defer(session.permit)
+        if session.server is None and session.link.pool_handle is None:  # a permit is of no use without a server
+            session.permits.release(WorkEnd.DEFERRED)
         return None if report is None else self._shed(report)
 
     def _shed(self, report: m.ErrorReport) -> Reject:
@@ -116,17 +101,16 @@ class SessionAdmission:
 
     def _check_quarantine(self, request: Request) -> m.ErrorReport | AdmissionFuture | None:
         session = self._session
-        if session.response_queue.status == m.IN_FAILED_TRANSACTION:
+        if session.exchange.queue.status == m.IN_FAILED_TRANSACTION:
             return None  # the server executes nothing in a failed transaction
-        self.quarantine_permit = self.quarantine_permit or QuarantinePermit()
         return session.endpoint.quarantine.request_admission(
-            self.quarantine_permit,
+            session.permits.get_quarantine_permit(),
             request.sql,
             session.login,
             session.permit,
             may_wait=not self._has_locks,
             is_executed=request.kind in EXECUTING_MESSAGES,
-            is_first=session.response_queue.is_between_statements,
+            is_first=session.exchange.queue.is_between_statements,
         )
 
     def find_requested_class(self, request: Request) -> str:
@@ -150,7 +134,7 @@ class SessionAdmission:
             session.permit.mark_idle(time.monotonic() * 1000, replies.completed_count - replies.became_idle)
         self._end_batch(is_idle=replies.became_idle)
         if replies.became_idle:
-            session.endpoint.admission.release(session.permit)
+            session.permits.release(WorkEnd.COMPLETED)
 
     def record_routed_end(self) -> None:
         """Count a read or a transaction that a standby has completed. It had no admission permit."""
@@ -162,16 +146,16 @@ class SessionAdmission:
 
     def _end_batch(self, *, is_idle: bool) -> None:
         session = self._session
-        is_last = all(response.is_hidden for response in session.response_queue.pending())
-        if self.throttling is not None:
-            self.throttling.on_batch_end(is_idle=is_idle, is_last=is_last)
+        is_last = all(response.is_hidden for response in session.exchange.queue.pending())
+        if session.permits.throttling is not None:
+            session.permits.throttling.on_batch_end(is_idle=is_idle, is_last=is_last)
         if is_last:
             session.endpoint.throttle.counter.end(session.usage, time.monotonic() * 1000)
 
     def detect_deadlock(self, data: bytes) -> None:
         """Tell the throttle if the server ``data`` reports a deadlock of a statement outside a transaction block."""
         session = self._session
-        if data.find(_DEADLOCK_FIELD) >= 0 and session.response_queue.status == m.IDLE:
+        if data.find(_DEADLOCK_FIELD) >= 0 and session.exchange.queue.status == m.IDLE:
             running = session.get_running_statement()
             if running is not None and session.endpoint.kind is EndpointKind.WRITE:
                 session.endpoint.throttle.record_deadlock(session.permit, session.usage, running[0])

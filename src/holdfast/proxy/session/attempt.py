@@ -34,15 +34,13 @@ class PendingCheck(NamedTuple):
 class Attempt:
     """The current batch and the start of its transaction. With the replay policy, `TransactionRecord` has the rest."""
 
-    __slots__ = ("earlier_loss", "pending_check", "preamble", "sent", "withheld")
+    __slots__ = ("earlier_loss", "pending_check", "preamble", "sent")
 
     def __init__(self) -> None:
         self.sent: bytes | None = None
         """The client's messages since nothing was pending; None if they cannot be sent again."""
         self.preamble: tuple[bytes, ...] = ()
         """The statements that reopen the transaction, while it has no server connection."""
-        self.withheld = b""
-        """Output that the client has not received, so that another server can still answer instead."""
         self.earlier_loss: EarlierLoss | None = None
         self.pending_check: PendingCheck | None = None
 
@@ -77,14 +75,6 @@ class Attempt:
         self.preamble = ()
         self.pending_check = None
 
-    def withhold(self, output: bytes) -> None:
-        self.withheld += output
-
-    def take_withheld(self) -> bytes:
-        withheld = self.withheld
-        self.withheld = b""
-        return withheld
-
     def record_request(self, message: bytes) -> None:
         if self.sent is not None and len(self.sent) + len(message) <= BATCH_BYTES_MAX:
             self.sent += message
@@ -96,14 +86,9 @@ class Attempt:
         if self.sent is not None and any(kind not in ASYNC_MESSAGES for kind, _, _ in iter_messages(output)):
             self.sent = None
 
-    def forget_connection(self) -> None:
-        """Discard what applies only to the server connection that the session has left."""
-        self.sent = None
-        self.withheld = b""
-
     def end(self) -> None:
         """Forget the batch, which has been answered."""
-        self.forget_connection()
+        self.sent = None
         self.preamble = ()
         self.earlier_loss = None
         self.pending_check = None

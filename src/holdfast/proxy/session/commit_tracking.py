@@ -63,26 +63,28 @@ class CommitTracking:
         ``token`` is the one that was already sent, if the batch comes from the fast path.
         """
         session = self._session
-        if session.response_queue.is_between_statements:  # the Sync of a rejected batch is discarded unseen
+        if session.exchange.queue.is_between_statements:  # the Sync of a rejected batch is discarded unseen
             self._batch = _ExecutedBatch()
         batch = self._batch
         if kind in (m.QUERY, m.SYNC):
             self._batch = _ExecutedBatch()
         server = session.server
-        if server is None or not server.backend_state.token_argument_count or session.state.pins:
+        if server is None or not server.backend_state.token_argument_count or session.exchange.state.pins:
             batch.has_transaction_end = True
             return b""
         self._sent_token = token
         if response is not None and kind == m.EXECUTE:
             return self._track_execute(server, response)
-        if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and session.response_queue.is_between_statements:
-            sql = session.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
+        if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and session.exchange.queue.is_between_statements:
+            sql = (
+                session.exchange.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
+            )
             return self._track_start(server, kind, response, sql or b"")
         return b""
 
     def _track_start(self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes) -> bytes:
         """Handle the first message of a batch."""
-        queue = self._session.response_queue
+        queue = self._session.exchange.queue
         statement_kind = classify_statement(sql)
         is_commit = statement_kind is StatementKind.COMMIT and queue.status == m.IN_TRANSACTION
         may_call = not response.name or self._sent_token is not None  # a named Parse may only prepare
@@ -102,7 +104,7 @@ class CommitTracking:
 
     def _track_execute(self, server: ServerConnection, response: PendingResponse) -> bytes:
         batch = self._batch
-        queue = self._session.response_queue
+        queue = self._session.exchange.queue
         statement_kind = classify_statement(response.sql or b"")
         is_first = batch.last is None
         batch.last = response
@@ -125,7 +127,7 @@ class CommitTracking:
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""
-        queue = self._session.response_queue
+        queue = self._session.exchange.queue
         if queue.is_skipping or queue.batch_failed or queue.is_copying_in or queue.has_ignored_syncs:
             return False
         return not any(
@@ -135,7 +137,7 @@ class CommitTracking:
         )
 
     def _inject(self, messages: OutgoingMessages) -> bytes:
-        return register_injected(self._session.response_queue, messages)
+        return register_injected(self._session.exchange.queue, messages)
 
     def _attach_token(
         self, server: ServerConnection, response: PendingResponse, is_forced: bool = False
@@ -157,7 +159,7 @@ class CommitTracking:
 
 def is_committing(session: SessionView) -> bool:
     """Return whether the next thing that the server executes is a commit, which must not be canceled."""
-    for response in session.response_queue.pending():
+    for response in session.exchange.queue.pending():
         if response.is_simple or response.state in _EXECUTING_REPLIES:
             return response.token is not None or response.is_token_statement or _is_commit(response.sql)
     return False
@@ -169,7 +171,7 @@ def may_have_untracked_effects(session: SessionView) -> bool:
     A remote server commits before the local one, and a routine that only notifies leaves the transaction without an XID
     until its commit.
     """
-    queue = session.response_queue
+    queue = session.exchange.queue
     ratings = _rate_untracked(session)
     may_lack_xid = queue.status != m.IDLE and queue.writes != Writes.CERTAIN
     return WRITES_REMOTELY in ratings or (may_lack_xid and NOTIFIES in ratings)
@@ -181,10 +183,10 @@ def may_write_remotely(session: SessionView) -> bool:
 
 
 def _rate_untracked(session: SessionView) -> list[int]:
-    objects = session.catalog.hazards.untracked
+    objects = session.link.catalog.hazards.untracked
     if objects is None:
         return []
-    texts = session.activity.list_all_texts()
+    texts = session.link.activity.list_all_texts()
     return list(objects.risks.values()) if texts is None else [objects.rate(text.lower(), text) for text in texts]
 
 
@@ -192,9 +194,9 @@ def apply_synthesized(session: SessionView, pending: Iterable[PendingResponse]) 
     """Update the prepared statements as the responses of `build_committed_response` imply."""
     for response in pending:
         if response.state is ResponseState.PARSE and not response.is_hidden:
-            session.requests.on_complete(session.state, m.PARSE_COMPLETE, response, b"", 0, 0)
+            session.exchange.requests.on_complete(session.exchange.state, m.PARSE_COMPLETE, response, b"", 0, 0)
         elif response.is_simple:
-            session.state.remove_prepared(b"")
+            session.exchange.state.remove_prepared(b"")
 
 
 def _is_commit(sql: bytes | None) -> bool:

@@ -69,7 +69,7 @@ class SessionTimeoutEnforcer:
             violation = check_deadline(wait, now_ms - since_ms, classes[name], self._timeouts())
             if violation is None:
                 continue
-            session.fall_back()  # the pending statements decide whether and how the session ends
+            session.track_messages()  # the pending statements decide whether and how the session ends
             if not _may_change_application_name(session):
                 self._terminate_session(session, name, wait, violation)
 
@@ -103,7 +103,7 @@ def _get_application_name(session: Session) -> str:
 
 def _may_change_application_name(session: Session) -> bool:
     """Return whether a pending statement may set application_name, which the server reports only afterwards."""
-    texts = (text for response in session.response_queue.pending() for text in (response.sql, *response.values) if text)
+    texts = (text for response in session.exchange.queue.pending() for text in (response.sql, *response.values) if text)
     return any(b"application_name" in text.lower() for text in texts)
 
 

@@ -2,13 +2,13 @@
 
 cimport cython
 
-from holdfast.proxy.admission.limiter cimport Permit
+from holdfast.proxy.admission.limiter cimport DatabaseStats, Permit
 from holdfast.proxy.endpoint.token_source cimport TokenSource
 from holdfast.proxy.net cimport syscalls
 from holdfast.proxy.admission.admission_base cimport AdmissionBase, SessionUsage, StatementCounter
 from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
-from holdfast.proxy.pool.pool cimport Pool, PoolWaiter
+from holdfast.proxy.pool.pool cimport Pool, PoolWaiter, QueuedSession
 from holdfast.proxy.net.reactor cimport Socket
 from holdfast.proxy.pool.handle cimport PoolHandle
 from holdfast.core.pgwire cimport headers
@@ -18,7 +18,10 @@ from holdfast.proxy.protocol.state_base cimport SessionStateBase
 from holdfast.proxy.protocol.response_queue cimport ResponseQueue
 from holdfast.proxy.protocol.responses cimport ResponseTracker
 from holdfast.proxy.protocol.transaction_record cimport TransactionRecord
-from holdfast.proxy.session.base cimport SessionBase
+from holdfast.proxy.protocol.request_timer cimport RequestTimer
+from holdfast.proxy.session.exchange cimport Exchange
+from holdfast.proxy.session.permits cimport Permits
+from holdfast.proxy.session.server_links cimport ServerLink, ServerLinks
 
 
 cdef int _IDLE
@@ -27,34 +30,34 @@ cdef int _HELD
 cdef int _QUEUED
 cdef int _NO_WRITES
 cdef int _CERTAIN_WRITES
-cdef int _TRACKING
+cdef int _OFF
 cdef int _FAST_READY
 cdef int _FAST_RUNNING
 cdef int _FAST_POOL_WAIT
 cdef int _FAST_ADMISSION_WAIT
-cdef int _RUNNING_ALONE
 cdef double _SLOW_COMMIT_S
 
 
-cdef class FastPath(SessionBase):
+cdef class FastPath(QueuedSession):
+    cdef object _session
+    cdef Exchange _exchange
+    cdef ServerLinks _links
+    cdef Permits _permits
+    cdef RequestTimer _timer
+    cdef DatabaseStats _stats
+    cdef int _phase
+    cdef readonly object wait
     cdef public Socket socket
     cdef RouteCache _route_cache
     cdef AdmissionBase _admission
     cdef StatementCounter _throttle
-    cdef public SessionUsage usage
     cdef Py_ssize_t _statement_hash
     cdef OptionalFeature _quarantine
     cdef TokenSource _commit_tracker
     cdef bytes _token_suffix
     cdef OptionalFeature _stale_cache
-    cdef public bint _is_unused
-    cdef public object read_router
-    cdef public double statement_started_ms
-    cdef public double sent_s
-    cdef public object rejection
-    cdef public object _result_recorder
-    cdef public FastBatch fast_batch
-    cdef public TransactionRecord record
+    cdef public bint is_unused
+    cdef object router
     cdef public PoolWaiter _reusable_waiter
 
     @cython.locals(now_s=double)
@@ -82,10 +85,10 @@ cdef class FastPath(SessionBase):
     @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double, waiter=PoolWaiter)
     cpdef bint resume_after_admission(self) except -1
 
-    cpdef _record_for_replay(self, bytes data)
+    cdef _set_phase(self, int phase, object wait)
 
     @cython.locals(batch=FastBatch, pool_handle=PoolHandle)
-    cpdef bint _try_send_routed(self, ServerConnectionBase server, bytes data) except -1
+    cpdef bint try_send_routed(self, ServerConnectionBase server, bytes data) except -1
 
     @cython.locals(is_guarded=bint)
     cdef bint _needs_general_path(self) except -1

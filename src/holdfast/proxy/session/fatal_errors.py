@@ -27,7 +27,11 @@ _IDLE_SESSION_TIMEOUT: Final = "57P05"
 
 def is_meant_for_session(session: SessionView, error: m.ErrorReport) -> bool:
     """Return whether the client must receive the server's fatal error unchanged, such as that of a timeout."""
-    if error.sqlstate == _IDLE_SESSION_TIMEOUT and session.pool_handle is not None and not session.state.pins:
+    if (
+        error.sqlstate == _IDLE_SESSION_TIMEOUT
+        and session.link.pool_handle is not None
+        and not session.exchange.state.pins
+    ):
         return False  # the connection had been idle in the pool
     if error.sqlstate == _RECOVERY_CONFLICT:
         return False  # a read may be retried
@@ -53,11 +57,11 @@ def find_fatal_error(session: SessionView, interruption: Interruption, *, is_hid
 
 def may_commit(session: SessionView) -> bool:
     """Return whether unanswered work may commit, or may have committed, even if the session ends now."""
-    if session.attempt.is_read_only:
+    if session.exchange.attempt.is_read_only:
         return True
     if session.server is None or not session.server.target.is_primary:
         return False
-    return classify_connection_loss(session.response_queue).is_outcome_unknown
+    return classify_connection_loss(session.exchange.queue).is_outcome_unknown
 
 
 def qualify_termination(

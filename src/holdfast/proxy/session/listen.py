@@ -23,7 +23,7 @@ RESTORED_NOTICE: Final = m.ErrorReport(
 
 def list_fatal_pins(session: SessionView) -> list[str]:
     """Return the pins that end the session if its server is lost."""
-    state = session.state
+    state = session.exchange.state
     endpoint = session.endpoint
     login = session.login
     is_restored = (

@@ -49,7 +49,7 @@ class Placement:
     def reset(self) -> None:
         """Forget the last transaction's placement, and take the token from the session's settings."""
         session = self._session
-        token = get_wait_for_token(session.state.proxy_settings, session.login.parameters)
+        token = get_wait_for_token(session.exchange.state.proxy_settings, session.login.parameters)
         self._token = None if token is None else EpochLsn(*token)
         self._snapshot = b""
         self._is_placed = False
@@ -57,11 +57,11 @@ class Placement:
     def decide(self, request: Request, server: ServerConnection) -> Decision:
         """Hold the message unless ``server`` has the WAL position or snapshot that it needs."""
         session = self._session
-        queue = session.response_queue
+        queue = session.exchange.queue
         if queue.is_skipping:
             return None
         prerequisites = read_prerequisites(
-            request.buffer, request.start, session.requests.texts, entire_batch=queue.is_between_statements
+            request.buffer, request.start, session.exchange.requests.texts, entire_batch=queue.is_between_statements
         )
         if prerequisites.token is not None:
             self._token = max(filter(None, (self._token, EpochLsn(*prerequisites.token))))
@@ -81,8 +81,8 @@ class Placement:
             return True
         if (
             self._is_placed
-            or session.state.pins
-            or not (session.response_queue.is_idle and session.endpoint.has_better_target(server))
+            or session.exchange.state.pins
+            or not (session.exchange.queue.is_idle and session.endpoint.has_better_target(server))
         ):
             return False
         return any(
@@ -96,8 +96,8 @@ class Placement:
         if isinstance(result, ServerConnection) and session.server is not server:  # its pool slot is gone
             result.close()
             result = None
-        if isinstance(result, ServerConnection) and session.pool_handle is not None:
-            session.pool_handle.pool.add_connection(result, replaces_existing=True)
+        if isinstance(result, ServerConnection) and session.link.pool_handle is not None:
+            session.link.pool_handle.pool.add_connection(result, replaces_existing=True)
         self._is_placed = session.server is server and not isinstance(result, Reject)
         if not self._is_placed:
             self._snapshot = b""

@@ -37,15 +37,15 @@ _SINGLE_TRANSACTION_COMMANDS: Final = frozenset(
 def find_drop_reason(session: SessionView, server: ServerConnection) -> str | None:
     """Return `Endpoint.get_drop_reason`, with regard to the session's work in progress."""
     endpoint = session.endpoint
-    if endpoint.is_promoted(server) and not _stays_read_only(session.response_queue, None):
+    if endpoint.is_promoted(server) and not _stays_read_only(session.exchange.queue, None):
         return f"{server.target.node} is being promoted"
-    return endpoint.get_drop_reason(server, is_read_only=session.routed is not None)
+    return endpoint.get_drop_reason(server, is_read_only=session.link.routed is not None)
 
 
 def check_request(session: SessionView, server: ServerConnection, request: Request) -> Decision:
     """Let a message pass to a promoted standby only if it is known to run in a read-only transaction."""
-    queue = session.response_queue
-    is_routed = session.routed is not None
+    queue = session.exchange.queue
+    is_routed = session.link.routed is not None
     if session.endpoint.get_drop_reason(server, is_read_only=is_routed) is not None:
         return Reject(_WRITE_ATTEMPT_ERROR)
     # The queue does not record the end of a transaction that has begun in the same batch.

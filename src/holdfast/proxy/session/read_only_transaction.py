@@ -61,7 +61,7 @@ class ReadOnlyTransaction:
     def __init__(self, session: SessionView, source: StandbySource) -> None:
         self._session = session
         self._source = source
-        self._primary_catalog = session.catalog
+        self._primary_catalog = session.link.catalog
         self.is_open = False
         """True while every message must pass through `decide`."""
         self._is_placed = False
@@ -80,7 +80,7 @@ class ReadOnlyTransaction:
 
     def try_open(self, data: bytes) -> bool:
         """Follow the transaction that ``data`` begins, if it is read-only. The session must be idle."""
-        if not _begins_transaction(data, 0, self._session.requests.texts):
+        if not _begins_transaction(data, 0, self._session.exchange.requests.texts):
             return False
         self.is_open = True
         self._is_placed = self._has_failed
@@ -104,8 +104,8 @@ class ReadOnlyTransaction:
     def decide(self, request: Request) -> Decision:
         """Place the transaction on a standby, and move it to the primary or fail it if a statement needs that."""
         session = self._session
-        queue = session.response_queue
-        is_on_standby = session.routed is not None
+        queue = session.exchange.queue
+        is_on_standby = session.link.routed is not None
         if queue.is_skipping:
             return None
         if self._is_end_sent and is_on_standby:
@@ -127,7 +127,9 @@ class ReadOnlyTransaction:
                 return Stall(build_hidden_command(_REFUSAL_SQL))
         if is_on_standby and self._source.needs_current_data and (decision := self._await_commits(request)):
             return decision
-        is_outside = queue.is_idle and not _begins_transaction(request.buffer, request.start, session.requests.texts)
+        is_outside = queue.is_idle and not _begins_transaction(
+            request.buffer, request.start, session.exchange.requests.texts
+        )
         if not is_on_standby and (need or self._is_end_sent or is_outside):
             self._source.record_write()
             self.close()
@@ -141,7 +143,7 @@ class ReadOnlyTransaction:
 
     def _await_commits(self, request: Request) -> Decision:
         """Delay a message that may take a snapshot, until the standby has the commits from before it arrived."""
-        queue = self._session.response_queue
+        queue = self._session.exchange.queue
         sql = request.sql or b""
         facts = analyze(sql)
         if not _ENDS.isdisjoint(facts.controls):  # the transaction may be chained
@@ -170,7 +172,7 @@ class ReadOnlyTransaction:
             self._is_behind = True
 
     def _is_session_eligible(self) -> bool:
-        state = self._session.state
+        state = self._session.exchange.state
         return not (state.prepared_by_sql or state.stale - state.outdated)
 
     def _rate(self, request: Request) -> PrimaryNeed:
@@ -178,17 +180,21 @@ class ReadOnlyTransaction:
         sql = request.sql or b""
         if (
             b"set" in sql.lower()
-            and read_prerequisites(request.buffer, request.start, session.requests.texts, entire_batch=False).token
+            and read_prerequisites(
+                request.buffer, request.start, session.exchange.requests.texts, entire_batch=False
+            ).token
         ):
             return PrimaryNeed.REQUIRED
         need, code = rate_statements(sql)
         if session.endpoint.quarantine.is_enabled and session.endpoint.quarantine.is_quarantined(sql, session.login):
             need = max(need, PrimaryNeed.PREFERRED)
-        return max(need, *(_rate_objects(catalog, code, sql) for catalog in (session.catalog, self._primary_catalog)))
+        return max(
+            need, *(_rate_objects(catalog, code, sql) for catalog in (session.link.catalog, self._primary_catalog))
+        )
 
     def _end_batch(self) -> Stall:
         """Await the pending responses, and then end the client's batch to learn the transaction status."""
-        return Stall() if self._session.response_queue.head is not None else Stall([build_hidden_sync()])
+        return Stall() if self._session.exchange.queue.head is not None else Stall([build_hidden_sync()])
 
 
 def _begins_transaction(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bool:

@@ -18,12 +18,12 @@ async def acquire_for_retry(
     session: SessionView, batch: bytes, acquire: Callable[[], Awaitable[ServerConnection | Reject]]
 ) -> ServerConnection | Reject:
     """Return the result of ``acquire``, or an error if that server's catalog does not show ``batch`` to be safe."""
-    check = session.attempt.pending_check
+    check = session.exchange.attempt.pending_check
     assert check is not None
     if is_declared_safe(session):
         return await acquire()
     endpoint = session.endpoint
-    code = summarize_batch(batch, session.state.prepared)
+    code = summarize_batch(batch, session.exchange.state.prepared)
     deadline_s = asyncio.get_running_loop().time() + endpoint.settings.timeouts.hold_timeout_ms / 1000
     with suppress(TimeoutError):
         while True:

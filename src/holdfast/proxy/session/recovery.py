@@ -76,8 +76,6 @@ class RecoveryHost(ReplayHost, Protocol):
 
     def rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None: ...
 
-    def replace_prepared(self, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None: ...
-
     def end_recovery(self, result: RecoveryResult) -> None: ...
 
 
@@ -109,15 +107,15 @@ class LossRecovery:
         action = interruption.next_action
         if action in (Action.RESEND, Action.RESEND_READ_ONLY):
             session.endpoint.counters.reads_retried += action is Action.RESEND_READ_ONLY
-            session.state.on_connection_lost()
+            session.exchange.state.on_connection_lost()
             session.end_recovery(interruption.build_restart())
         elif action in (Action.PROBE_SERVER, Action.RESOLVE_COMMIT):
             session.wait_for_facts(self)
         elif action is Action.AWAIT_PRIMARY:
-            self.replay = TransactionReplay(session, interruption, session.client_parser.take(), self._end_replay)
-            session.rewind(m.IDLE, *session.state.get_previous_prepared())
-            if session.record is not None:
-                session.record.discard(IneligibleReason.ALREADY_REPLAYED)
+            self.replay = TransactionReplay(session, interruption, session.exchange.parser.take(), self._end_replay)
+            session.rewind(m.IDLE, *session.exchange.state.get_previous_prepared())
+            if session.exchange.record is not None:
+                session.exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
         else:
             if (reason := interruption.ineligible_reason) is not None:
                 self._count_replay(reason)
@@ -155,8 +153,8 @@ class LossRecovery:
             session.end_recovery(Replayed(replay.unsent + replay.held_input))
         else:
             session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)
-            session.client_parser.take()
-            session.client_parser.append(replay.held_input)
+            session.exchange.parser.take()
+            session.exchange.parser.append(replay.held_input)
             session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
             session.end_recovery(self._apply_outcome())
 
@@ -167,7 +165,11 @@ class LossRecovery:
         """
         session = self._session
         interruption = self._interruption
-        if replay.failure is not ReplayResult.MISMATCHED or replay.plan.has_partial_batch or session.state.pins:
+        if (
+            replay.failure is not ReplayResult.MISMATCHED
+            or replay.plan.has_partial_batch
+            or session.exchange.state.pins
+        ):
             return False
         may_commit = interruption.has_only_read
         upcoming = replay.unsent + replay.held_input
@@ -175,8 +177,8 @@ class LossRecovery:
         if not (is_ending or interruption.was_idle_in_transaction):
             return False
         session.rewind(m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, *replay.prepared_at_loss)
-        session.client_parser.take()
-        session.client_parser.append(upcoming)
+        session.exchange.parser.take()
+        session.exchange.parser.append(upcoming)
         self._count_replay(ReplayResult.REPLAYED if is_ending else ReplayResult.MISMATCHED)
         if not is_ending:
             self._record_loss()
@@ -197,7 +199,7 @@ class LossRecovery:
             success_response = self._apply_commit()
         else:
             self._record_loss()
-        self._session.state.on_connection_lost()
+        self._session.exchange.state.on_connection_lost()
         is_hidden = success_response is not None
         error = find_fatal_error(self._session, interruption, is_hidden=is_hidden)
         is_ending = interruption.is_truncated or error is not None
@@ -213,9 +215,9 @@ class LossRecovery:
         if response is not None:
             apply_synthesized(session, pending)
             session.endpoint.replays.confirmed_commits += 1
-        session.state.on_ready(m.IDLE, failed=False)
+        session.exchange.state.on_ready(m.IDLE, failed=False)
         if self._interruption.may_have_state:
-            session.state.pin(PinReason.UNVERIFIED)
+            session.exchange.state.pin(PinReason.UNVERIFIED)
         return response
 
     def _record_response(self, response: ClientResponse) -> None:
@@ -247,8 +249,8 @@ class LossRecovery:
             report = build_loss_error(loss, interruption.reason, interruption.outcome)
             open_batch = RejectedBatch(report, loss.status, interruption.texts, interruption.portals)
         if any(response.state is ResponseState.PARSE and response.name == b"" for response in interruption.pending):
-            session.state.remove_prepared(b"")  # a later Bind must not run the previous text
-        session.replace_prepared(session.state.prepared, session.state.shapes)
-        session.attempt.end()
+            session.exchange.state.remove_prepared(b"")  # a later Bind must not run the previous text
+        session.links.replace_prepared(session.exchange.state.prepared, session.exchange.state.shapes)
+        session.exchange.attempt.end()
         errors = build_loss_response(loss, interruption.reason, interruption.outcome)
         return LossReport(interruption, errors, is_survivable_error=True, open_batch=open_batch)

@@ -33,6 +33,7 @@ from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck
 from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
 from holdfast.proxy.session.confirmation import describe_interrupted_commit
 from holdfast.proxy.session.decisions import Restart
+from holdfast.proxy.session.delivery import Withholding
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.view import SessionView
@@ -46,13 +47,13 @@ def find_preamble(session: SessionView, *, is_running: bool = False) -> tuple[by
 
     With ``is_running``, the last statement is left out.
     """
-    status = session.response_queue.status
-    if status == m.IDLE or session.attempt.preamble:
-        return session.attempt.preamble
-    texts = [text for text in session.activity.list_all_texts() or () if text]
+    status = session.exchange.queue.status
+    if status == m.IDLE or session.exchange.attempt.preamble:
+        return session.exchange.attempt.preamble
+    texts = [text for text in session.link.activity.list_all_texts() or () if text]
     if is_running:
         del texts[-1:]
-    elif not all(sql in texts for sql, _ in session.requests.portals.values()):
+    elif not all(sql in texts for sql, _ in session.exchange.requests.portals.values()):
         return None  # a portal has been bound but not executed
     if status != m.IN_TRANSACTION or not texts or not begins_transaction(texts[0]):
         return None
@@ -61,41 +62,43 @@ def find_preamble(session: SessionView, *, is_running: bool = False) -> tuple[by
 
 def list_batch_statements(session: SessionView) -> list[bytes] | None:
     """Return the texts that the recorded messages execute, or None unless they are exactly one batch."""
-    sent = session.attempt.sent or b""
+    sent = session.exchange.attempt.sent or b""
     kinds = [kind for kind, _, _ in iter_messages(sent) if kind != m.FLUSH]
     is_extended = kinds[-1:] == [m.SYNC] and EXTENDED_MESSAGES.issuperset(kinds[:-1])
     if kinds == [m.QUERY] or (is_extended and kinds.count(m.BIND) == kinds.count(m.EXECUTE)):
-        return list(list_executed(sent, 0, session.requests.texts))
+        return list(list_executed(sent, 0, session.exchange.requests.texts))
     return None
 
 
 def _describe_session(session: SessionView) -> Fact:
     facts = Fact.NONE
-    if not session.state.pins:
+    if not session.exchange.state.pins:
         facts |= Fact.RESTORABLE
-    if session.response_queue.is_between_statements:
+    if session.exchange.queue.is_between_statements:
         facts |= Fact.BETWEEN_STATEMENTS
-    if session.routed is not None:
+    if session.link.routed is not None:
         facts |= Fact.ROUTED
     return facts
 
 
 def _describe_batch(session: SessionView) -> Fact:
-    if session.attempt.sent is None:
+    if session.exchange.attempt.sent is None:
         return Fact.NONE
-    if session.routed is not None and session.routed.text:  # the router has seen all of it, even if it is partly sent
+    if (
+        session.link.routed is not None and session.link.routed.text
+    ):  # the router has seen all of it, even if it is partly sent
         return Fact.UNANSWERED | Fact.SINGLE_READ | Fact.OUTSIDE_BLOCK
     texts = list_batch_statements(session)
     if texts is None:
         return Fact.NONE
     facts = Fact.UNANSWERED
-    if session.response_queue.status == m.IDLE:
+    if session.exchange.queue.status == m.IDLE:
         if len(texts) > 1 and is_lone_begin(texts[0]):  # some drivers send BEGIN with the first statement
             del texts[0]
         else:
             facts |= Fact.OUTSIDE_BLOCK
     # A Query is retried in the extended protocol, where a stray $1 would fail differently.
-    is_invalid = session.attempt.sent[0] == m.QUERY and any(map(has_parameters, texts))
+    is_invalid = session.exchange.attempt.sent[0] == m.QUERY and any(map(has_parameters, texts))
     if len(texts) <= 1 and all(map(is_read_only, texts)) and not is_invalid:
         facts |= Fact.SINGLE_READ
     return facts
@@ -110,10 +113,10 @@ def plan_move(session: SessionView, *, ends_next: bool = False) -> Restart | Non
     preamble = find_preamble(session)
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
-    elif ends_next and not session.activity.summarize().rate(session.catalog.hazards):
-        if session.response_queue.status == m.IN_FAILED_TRANSACTION:
+    elif ends_next and not session.link.activity.summarize().rate(session.link.catalog.hazards):
+        if session.exchange.queue.status == m.IN_FAILED_TRANSACTION:
             facts |= Fact.ENDS_NEXT
-        elif not session.state.has_uncommitted:
+        elif not session.exchange.state.has_uncommitted:
             facts |= Fact.ENDS_NEXT
             preamble = EMPTY_TRANSACTION.preamble
     return Restart(preamble or ()) if decide(Cause.MISPLACED, facts) is Action.RESEND else None
@@ -125,12 +128,12 @@ def plan_fallback(session: SessionView) -> Restart | None:
     if action is not Action.RESEND:
         return None
     check = PendingCheck(time.time(), build_outcome_unknown_error("the standby's response could not be used"))
-    output = session.attempt.withheld
+    output = session.delivery.peek(Withholding.ROUTED_READ)
     for kind, start, end in iter_messages(output):
         if kind == m.ERROR and end <= len(output):
             error = m.read_error_report(output[start + HEADER_BYTES : end])
             check = PendingCheck(check.failed_at_s, error, is_server_error=not error.is_fatal)
-    return Restart(batch=session.attempt.sent or b"", check=check)
+    return Restart(batch=session.exchange.attempt.sent or b"", check=check)
 
 
 def plan_requeue(session: SessionView, *, is_canceled: bool) -> tuple[Action, Restart]:
@@ -141,7 +144,7 @@ def plan_requeue(session: SessionView, *, is_canceled: bool) -> tuple[Action, Re
         facts |= Fact.ONLY_BEGUN
     if is_canceled:
         facts |= Fact.CANCELED
-    return decide(Cause.THROTTLED, facts), Restart(preamble or (), session.attempt.sent or b"")
+    return decide(Cause.THROTTLED, facts), Restart(preamble or (), session.exchange.attempt.sent or b"")
 
 
 @dataclass(slots=True)
@@ -296,12 +299,12 @@ def describe_loss(
     commit_unconfirmed: bool,
 ) -> Interruption:
     """Collect what is known of the work on ``server``, which is lost but still attached."""
-    queue = session.response_queue
-    routed = session.routed
+    queue = session.exchange.queue
+    routed = session.link.routed
     loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)
     is_abort_final = not may_have_untracked_effects(session)
     is_terminated = server_error is not None and server_error.sqlstate == ADMIN_SHUTDOWN
-    if session.attempt.is_read_only and loss.responses:
+    if session.exchange.attempt.is_read_only and loss.responses:
         loss = replace(loss, is_outcome_unknown=True)  # that of the first attempt
     elif routed is not None or (is_terminated and is_abort_final and is_rolled_back_by_termination(queue)):
         loss = replace(loss, is_outcome_unknown=False, token=None)
@@ -311,13 +314,13 @@ def describe_loss(
         server_error,
         loss,
         pending=tuple(queue.pending()),
-        texts=dict(session.requests.texts),
-        portals=dict(session.requests.portals),
-        batch=session.attempt.sent or b"",
+        texts=dict(session.exchange.requests.texts),
+        portals=dict(session.exchange.requests.portals),
+        batch=session.exchange.attempt.sent or b"",
         was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
-        is_truncated=session.replies.inside_frame and not session.attempt.withheld,
+        is_truncated=session.exchange.replies.inside_frame and not session.delivery.peek(Withholding.ROUTED_READ),
         is_abort_final=is_abort_final,
-        may_have_state=bool(session.activity.summarize().rate(session.catalog.hazards)),
+        may_have_state=bool(session.link.activity.summarize().rate(session.link.catalog.hazards)),
         lost_at_s=time.time(),
         commit=describe_interrupted_commit(session, server, loss),
         shows_no_write=queue.status == m.IN_TRANSACTION and queue.writes == Writes.NONE and not commit_unconfirmed,
@@ -348,11 +351,11 @@ def describe_loss(
 
 def _may_have_crashed(session: SessionView, server: ServerConnection) -> bool:
     """Return whether the batch may be the cause of the loss, and so could crash the next server as well."""
-    earlier = session.attempt.earlier_loss
+    earlier = session.exchange.attempt.earlier_loss
     # Other connections to the first lost node fail with it, whatever they are sent.
     if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
         return True
-    if (time.monotonic() - session.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
+    if (time.monotonic() - session.exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
         return True
     quarantine = session.endpoint.quarantine
     return any(quarantine.is_quarantined(sql, session.login) for sql in list_batch_statements(session) or ())
@@ -366,14 +369,14 @@ def _is_synchronous(session: SessionView, server: ServerConnection) -> bool:
     may_be_async = routing.policy.allows_async_commit or routing.is_policy_unreadable
     if committed.epoch != server.target.epoch and (may_be_async or server.target.is_remote):
         return False  # the quorum of the lost epoch is not known
-    return not (session.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
+    return not (session.exchange.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
 
 
 def _plan_replay(
     session: SessionView, server: ServerConnection, loss: ConnectionLoss
 ) -> ReplayPlan | IneligibleReason | None:
-    record = session.record
-    queue = session.response_queue
+    record = session.exchange.record
+    queue = session.exchange.queue
     if record is None or not server.target.is_primary:
         return None
     has_savepoint = any(b"SAVEPOINT\0" in part for part in record.responses)
@@ -383,16 +386,16 @@ def _plan_replay(
     if not (can_continue or any(response.needs_error for response in loss.responses)):
         return None
     if not queue.is_between_statements:
-        record.add_response(b"", session.sent_s, time.monotonic())
+        record.add_response(b"", session.exchange.sent_s, time.monotonic())
     if record.discard_reason is not None:
         return record.discard_reason
-    if session.state.pins or not record.requests:
+    if session.exchange.state.pins or not record.requests:
         return IneligibleReason.SESSION_STATE
     if may_write_remotely(session):
         return IneligibleReason.STATEMENT
     if record.execution_s * 1000 > ProxyTimeouts.max_replay_execution_ms:
         return IneligibleReason.DURATION
-    prepared, _ = session.state.get_previous_prepared()
+    prepared, _ = session.exchange.state.get_previous_prepared()
     plan = plan_replay(
         b"".join(record.requests), b"".join(record.responses), prepared, is_committing=loss.token is not None
     )

@@ -51,11 +51,11 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
     """Return the statement for `discard_sequences` that must precede ``request``; empty if none is needed."""
     server = session.server
     kind = request.kind
-    if session.pool_handle is None or server is None or kind == m.EXECUTE:
+    if session.link.pool_handle is None or server is None or kind == m.EXECUTE:
         return b""
     if server.backend_state.has_own_sequences or not server.target.is_primary:
         return b""
-    catalog = session.catalog
+    catalog = session.link.catalog
     sql = request.sql or b""
     if kind == m.FUNCTION_CALL:
         oid = int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4], "big")
@@ -63,9 +63,9 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
     is_reading = has_sequence_call(sql) or catalog.hazards.names_sequence_reader(sql)
     if is_reading:
         catalog.record_sequence_read()
-    if session.response_queue.is_idle:
+    if session.exchange.queue.is_idle:
         may_read_later = catalog.reads_sequences and (kind != m.QUERY or begins_transaction(sql))
-        is_pinned = not session.pool_handle.may_release(session.state)
+        is_pinned = not session.link.pool_handle.may_release(session.exchange.state)
         return _DISCARD_SQL if is_reading or may_read_later or is_pinned else b""
     if not is_reading or kind == m.PARSE:
         return b""
@@ -82,18 +82,18 @@ def has_sequence_call(sql: bytes) -> bool:
 
 
 def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes | Reject:
-    queue = session.response_queue
+    queue = session.exchange.queue
     has_failed = queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated
     if queue.is_skipping:
         return b""
     if has_failed and queue.head is None:  # nothing can be discarded before the query itself ends the failed state
         return b"" if classify_controls(sql)[:1] == [TransactionControl.OTHER] else Reject(_UNKNOWN_OWNER_ERROR)
-    texts = session.activity.list_all_texts()
+    texts = session.link.activity.list_all_texts()
     if texts is not None and all(map(runs_no_user_code, texts)):
         return _DISCARD_SQL
-    if any(map(_LOCKS_WITHOUT_NEXTVAL.search, session.activity.texts)):
+    if any(map(_LOCKS_WITHOUT_NEXTVAL.search, session.link.activity.texts)):
         return _DISCARD_SQL
-    if has_sequence_call(_PLAIN_CALL.sub(b"", sql)) or session.catalog.hazards.names_sequence_reader(sql):
+    if has_sequence_call(_PLAIN_CALL.sub(b"", sql)) or session.link.catalog.hazards.names_sequence_reader(sql):
         return _DISCARD_SQL  # it is unknown which sequences are read
     return _DISCARD_UNLESS_LOCKED_SQL % b",".join(filter(None, _PLAIN_CALL.findall(sql)))
 
@@ -103,6 +103,6 @@ def discard_sequences(session: SessionView, sql: bytes) -> bytes:
     if session.server is not None:
         session.server.backend_state.record_sequence_discard(is_certain=sql == _DISCARD_SQL)
     messages = build_hidden_command(sql)
-    if not session.response_queue.in_batch:  # otherwise the Sync would end the client's batch
+    if not session.exchange.queue.in_batch:  # otherwise the Sync would end the client's batch
         messages.append((m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)))
-    return register_injected(session.response_queue, messages)
+    return register_injected(session.exchange.queue, messages)

@@ -15,9 +15,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
-from itertools import takewhile
-from typing import Final, NamedTuple
+from functools import partial, wraps
+from itertools import filterfalse, takewhile
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
 
@@ -32,7 +32,9 @@ from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.core.sql.exclusive_database_access import find_exclusive_database
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.admission.admission import AdmissionFuture
+from holdfast.proxy.admission.admission_base import SessionUsage
 from holdfast.proxy.admission.deadlines import SessionWait
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
@@ -55,6 +57,7 @@ from holdfast.proxy.protocol.commit_tracking import (
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.inspection import Inspection
+from holdfast.proxy.protocol.prerequisites import is_lone_begin
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_transaction
@@ -66,7 +69,7 @@ from holdfast.proxy.protocol.request import (
     WORK_STARTING_MESSAGES,
     Request,
 )
-from holdfast.proxy.protocol.request_timer import HELD, QUEUED
+from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.session_state import ReplayStep
@@ -75,16 +78,24 @@ from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.admission import SessionAdmission
-from holdfast.proxy.session.base import DetachReason
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking
-from holdfast.proxy.session.confirmation import Confirmation, record_abandoned_commit
+from holdfast.proxy.session.confirmation import (
+    choose_requirement,
+    record_abandoned_commit,
+    record_acknowledgment,
+    record_commit,
+    try_withhold,
+)
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
+from holdfast.proxy.session.delivery import Delivery, Withholding
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
 from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
-from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, READING_PHASES, IllegalMoveError, Phase
+from holdfast.proxy.session.permits import Permits, WorkEnd
+from holdfast.proxy.session.phase import MOVES, READING_PHASES, SERVER_BOUND_PHASES, IllegalMoveError, Phase
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight, StalledMessage
 from holdfast.proxy.session.promoted_standby import check_request, find_drop_reason
@@ -94,6 +105,7 @@ from holdfast.proxy.session.recovery import DeferredLoss, LossRecovery, LossRepo
 from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
 from holdfast.proxy.session.sequence_values import VALUE_LOST_ERROR, SequenceValues
 from holdfast.proxy.session.sequences import choose_discard, discard_sequences
+from holdfast.proxy.session.server_links import DetachReason, ServerLink, ServerLinks
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
@@ -106,6 +118,8 @@ FINAL_ERROR_DELAY_S = 1.0
 """Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
 
 
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 _WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
 """A larger response from a standby is streamed, after which the primary can no longer answer instead."""
 _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
@@ -114,23 +128,29 @@ _PREPARING_STATES: Final = frozenset((ResponseState.PARSE, ResponseState.DESCRIB
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
 
 
-class CheckAndWait(NamedTuple):
-    """The data of `Phase.CHECKING_AND_WAITING`."""
+def _outside_event(handler: Callable[Concatenate[Session, _P], _T]) -> Callable[Concatenate[Session, _P], _T]:
+    """Make ``handler`` leave the fast path first, so that the trackers describe everything that is in progress."""
 
-    inspection: Inspection
-    task: asyncio.Task[None]
+    @wraps(handler)
+    def enter(session: Session, /, *arguments: _P.args, **options: _P.kwargs) -> _T:
+        is_routed_read = session.fast_path.has_batch and session.link.routed is not None
+        session.fast_path.fall_back()
+        if is_routed_read:
+            session._move_to(Phase.RUNNING_ALONE)
+        return handler(session, *arguments, **options)
+
+    return enter
 
 
-class Session(FastPath):
-    """An authenticated client's session, which outlives its server connections."""
+class Session:
+    """An authenticated client's session, which outlives its server connections. It has slots, to keep it small."""
 
     __slots__ = (
-        *("_admission_control", "_commit_tracking", "_confirmation", "_placement", "_preflight", "_recovery"),
-        *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "process_id"),
-        *("_closes_after_save", "provisional_login", "sequences"),
+        *("_closes_after_save", "_commit_tracking", "_phase_data", "_placement", "_preflight"),
+        *("_recovery", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "client", "delivery"),
+        *("endpoint", "exchange", "fast_path", "inspection", "links", "login", "permits", "phase", "process_id"),
+        *("provisional_login", "read_router", "rejection", "sequences", "timer"),
     )
-
-    read_router: ReadRouter | None
 
     def __init__(
         self,
@@ -141,23 +161,65 @@ class Session(FastPath):
         secret: bytes,
         role: RoleVersion,
     ) -> None:
-        super().__init__(client, endpoint, login, role)
-        self.process_id = self.replies.process_id = process_id
-        self.cancel_key = secret
-        self._admission_control = SessionAdmission(self)
+        self.client = client
+        self.endpoint = endpoint
+        self.login = login
+        self.timer = RequestTimer(self, endpoint.observer)
+        self.exchange = Exchange()
+        self.permits = Permits(endpoint, login, self.timer)
+        self.links = ServerLinks(endpoint, login, role, self.exchange, self.permits)
+        self.fast_path = FastPath(self, self.exchange, self.links, self.permits, self.timer)
+        self.delivery = Delivery()
+        self.set_cancel_key(process_id, secret)
+        self.phase = Phase.TRACKING
+        self._phase_data: object = None
+        self.inspection: Inspection | None = None
+        """The running state check."""
+        self.rejection: m.ErrorReport | None = None
+        """The error with which to answer the next statement, whose wait has failed."""
+        self.read_router: ReadRouter | None = None
         self._state_check = StateCheck(self)
         self.sequences = SequenceValues(self)
         self._closes_after_save = False
-        self._confirmation = Confirmation(self, self._state_check)
         self._preflight = Preflight(self)
         self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
-        self._stale_results: StaleResults | None = None
         self.provisional_login: ProvisionalLogin | None = None
         """The login, until it is verified. Meanwhile, the session can only read on standbys, through its router."""
         self._wait_started_s = 0.0
         self._recovery: LossRecovery | None = None  # a replay spans phases, because it takes the place of the client
         self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
+
+    def _move_to(self, phase: Phase, data: object = None) -> None:
+        """Enter ``phase`` with the data that `Phase` describes.
+
+        Raises `IllegalMoveError`, and then keeps the phase and disconnects the client.
+        """
+        if phase not in MOVES[self.phase] or self.fast_path.has_batch:
+            # The caller may hold a response. Without it, the client would hang, or take the next one for it.
+            self.client.abort()
+            raise IllegalMoveError(self.phase, phase)
+        self.fast_path.require_check()
+        self.phase = phase
+        self._phase_data = data
+
+    def _attach(self, server: ServerConnection, routed: RoutedWork | None = None) -> None:
+        """Continue on ``server``, which has the session's state. The present connection, if any, is detached."""
+        if self.server is not None:
+            self._detach(DetachReason.REPLACED if routed is None else DetachReason.RELEASED)
+        self._end_server_bound_phase()
+        for name, value in self.links.attach(server, routed, self, self.fast_path).items():
+            self.client.write(m.parameter_status(name, value))
+
+    def _detach(self, reason: DetachReason, status: int | None = None) -> None:
+        self._end_server_bound_phase()
+        self._forget_exchange()
+        self.links.detach(reason, status)
+
+    def _end_server_bound_phase(self) -> None:
+        self.fast_path.require_check()
+        if self.phase in SERVER_BOUND_PHASES:
+            self._move_to(Phase.TRACKING)
 
     # State, as the stages and the rest of the proxy see it
 
@@ -166,19 +228,29 @@ class Session(FastPath):
         return self.phase is Phase.CLOSED
 
     @property
-    def inspection(self) -> Inspection | None:
-        """The running state check."""
-        data = self._phase_data
-        if data is None or isinstance(data, Inspection):
-            return data
-        return data.inspection if isinstance(data, CheckAndWait) else None
+    def link(self) -> ServerLink:
+        return self.links.current
+
+    @property
+    def server(self) -> ServerConnection | None:
+        return self.links.current.server
+
+    @property
+    def permit(self) -> Permit:
+        return self.permits.admission
+
+    @property
+    def usage(self) -> SessionUsage:
+        return self.permits.usage
+
+    @property
+    def _admission_control(self) -> SessionAdmission:
+        return SessionAdmission(self)  # it has no state, so an idle session need not keep it
 
     @property
     def _wait_task(self) -> asyncio.Task[None] | None:
         data = self._phase_data
-        if data is None or isinstance(data, asyncio.Task):
-            return data
-        return data.task if isinstance(data, CheckAndWait) else None
+        return data if isinstance(data, asyncio.Task) else None
 
     @property
     def _stall(self) -> StalledMessage | None:
@@ -191,12 +263,13 @@ class Session(FastPath):
 
     @property
     def _is_reading(self) -> bool:
-        return self.phase in READING_PHASES and (self._recovery is None or not self._recovery.has_failed)
+        has_failed = self._recovery is not None and self._recovery.has_failed
+        return self.phase in READING_PHASES and self.inspection is None and not has_failed
 
     def is_unblocked(self) -> bool:
         """Return whether the session only forwards, and keeps no error or response from its client."""
-        has_undelivered = self.rejection or self._unreported_loss or self._confirmation.withheld
-        return self.phase in FORWARDING_PHASES and self._recovery is None and not has_undelivered
+        has_undelivered = self.rejection or self._unreported_loss or self.inspection or self.delivery.is_unconfirmed
+        return self.phase is Phase.TRACKING and self._recovery is None and not has_undelivered
 
     @property
     def is_fast_path_allowed(self) -> bool:
@@ -212,10 +285,10 @@ class Session(FastPath):
         """True if the session's class is being shed, or may have changed meanwhile. Only the general path sheds."""
         admission = self.endpoint.admission
         classes = admission.shedding.classes
-        return bool(classes) and (self.traffic_class in classes or self.permit_version != admission.version)
+        return bool(classes) and (self.traffic_class in classes or self.permits.version != admission.version)
 
-    def _is_client_waiting(self) -> bool:
-        queue = self.replies.queue
+    def is_client_waiting(self) -> bool:
+        queue = self.exchange.replies.queue
         if queue.is_copying_in:
             return False
         if not self.timer.request:  # only a pipelined request can be in progress
@@ -225,7 +298,7 @@ class Session(FastPath):
     @property
     def _routed_read(self) -> RoutedWork | None:
         """The single read that runs on a standby, as opposed to a read-only transaction."""
-        return self.routed if self.routed is not None and self.routed.text else None
+        return self.link.routed if self.link.routed is not None and self.link.routed.text else None
 
     @property
     def server_parameters(self) -> dict[str, str]:
@@ -234,12 +307,12 @@ class Session(FastPath):
     @property
     def reported_parameters(self) -> Mapping[str, str]:
         """The server parameters as last reported to the client."""
-        return self.replies.reported_parameters
+        return self.exchange.replies.reported_parameters
 
     @property
     def pool(self) -> Pool | None:
         """The session's connection pool; None in session pooling."""
-        return self.pool_handle.pool if self.pool_handle is not None else None
+        return self.link.pool_handle.pool if self.link.pool_handle is not None else None
 
     @property
     def traffic_class(self) -> str:
@@ -254,32 +327,30 @@ class Session(FastPath):
         """True if a command or a shutdown holds the session's new transactions."""
         holds = self.endpoint.databases.holds
         if holds.is_draining:
-            return self.attempt.earlier_loss is None  # a batch that is being retried is not new
+            return self.exchange.attempt.earlier_loss is None  # a batch that is being retried is not new
         return bool(holds.requests) and self.endpoint.kind is EndpointKind.WRITE and holds.is_held(self.login)
 
     @property
     def last_statement_at_s(self) -> float:
         """Unix time at which the last statement began; earlier than the login if there was none."""
-        return time.time() - time.monotonic() + max(self.permit.since_ms, self.statement_started_ms) / 1000
+        return time.time() - time.monotonic() + max(self.permit.since_ms, self.exchange.statement_started_ms) / 1000
 
     @property
     def waiting_since_s(self) -> float | None:
         """Monotonic time since which a statement has waited to be sent, or None."""
-        if self._waiter is not None:
-            return self._waiter.since_s
-        if self.phase is Phase.FAST_ADMISSION_WAIT:
-            return self.permit.since_ms / 1000
+        if (wait := self.fast_path.wait) is not None:
+            return wait.since_s if isinstance(wait, PoolWaiter) else self.permit.since_ms / 1000
         return self._wait_started_s if self._wait_task is not None else None
 
     def has_open_transaction(self) -> bool:
         """Return whether the session may hold locks on the primary, or may yet commit."""
         if self._recovery is not None:
             return not self.is_closed
-        if self.server is None or self.routed is not None:
+        if self.server is None or self.link.routed is not None:
             # The substitute for a lost transaction can only end, and its client may stay idle for hours.
-            is_moving = bool(self.attempt.preamble) and self._unreported_loss is None
+            is_moving = bool(self.exchange.attempt.preamble) and self._unreported_loss is None
             return (is_moving or self._may_pass_hold()) and not self.is_closed
-        return not self.response_queue.is_idle or self.inspection is not None or self._may_pass_hold()
+        return not self.exchange.queue.is_idle or self.inspection is not None or self._may_pass_hold()
 
     def _may_pass_hold(self) -> bool:
         return self.is_held and self.sequences.is_in_grace_period()
@@ -290,22 +361,22 @@ class Session(FastPath):
 
         asyncpg ends these messages with Flush, and sends no Sync before its next statement.
         """
-        queue = self.response_queue
-        if not queue.in_batch or queue.status != m.IDLE or queue.has_executed or self.requests.portals:
+        queue = self.exchange.queue
+        if not queue.in_batch or queue.status != m.IDLE or queue.has_executed or self.exchange.requests.portals:
             return False
-        if self.routed or self.attempt.earlier_loss or queue.has_ignored_syncs or not self.is_unblocked():
+        if self.link.routed or self.exchange.attempt.earlier_loss or queue.has_ignored_syncs or not self.is_unblocked():
             return False
         return all(response.state in _PREPARING_STATES for response in queue.pending())
 
     def get_server_wait(self) -> SessionWait | None:
         """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
-        if self.is_client_backlogged or self.server is None or self._confirmation.withheld:
+        if self.links.is_client_backlogged or self.server is None or self.delivery.is_unconfirmed:
             return None
         if (read := self._routed_read) is not None:
             return SessionWait(read, 1, read.text)
-        queue = self.response_queue
-        start_times = self.permit.since_ms, self.statement_started_ms
-        if self.phase in FAST_BATCH_PHASES or queue.head is not None or self._state_check.deferred_response:
+        queue = self.exchange.queue
+        start_times = self.permit.since_ms, self.exchange.statement_started_ms
+        if self.fast_path.has_batch or queue.head is not None or self.delivery.peek(Withholding.STATE_CHECK):
             batch = takewhile(lambda response: response.state is not ResponseState.SYNC, queue.pending())
             statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
             text, _ = self.get_running_statement() or (b"", 0.0)
@@ -313,37 +384,61 @@ class Session(FastPath):
         is_idle = queue.is_between_statements and self._wait_task is None
         return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
+    def get_running_statement(self) -> tuple[bytes, float] | None:
+        """Return the text of the running statement and its monotonic start time in milliseconds."""
+        if self.exchange.fast_batch.data:
+            sql: bytes | None = self.exchange.fast_batch.text
+        else:
+            texts = [response.sql for response in self.exchange.queue.pending() if response.sql is not None]
+            # The server sends the response to a BEGIN only at the end of its batch.
+            sql = next(filterfalse(is_lone_begin, texts), texts[0] if texts else None)
+        return None if sql is None else (sql, max(self.permit.since_ms, self.exchange.statement_started_ms))
+
     def get_throttling(self) -> SessionThrottling:
-        return self._admission_control.get_throttling()
+        if not isinstance(self.permits.throttling, SessionThrottling):
+            self.permits.throttling = SessionThrottling(self)
+        return self.permits.throttling
 
     def set_throttled(self, is_throttled: bool) -> None:
         """Record whether the session waits for a throttled query, or runs it."""
         self.permit.is_throttled = is_throttled
 
-    def _get_commit_tracking(self) -> CommitTracking:
+    def get_commit_tracking(self) -> CommitTracking:
         self._commit_tracking = self._commit_tracking or CommitTracking(self)
         return self._commit_tracking
 
-    def _get_stale_results(self) -> StaleResults:
-        self._stale_results = self._stale_results or StaleResults(self)
-        return self._stale_results
+    def build_token_content(self, token: bytes) -> bytes:
+        return self.fast_path.build_token_content(token)
 
     # Life cycle, and events from the rest of the proxy
 
     def start(self, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         """Begin the session after the login response, in which the client received ``parameters``."""
-        self.replies.set_reported_parameters(parameters)
+        self.exchange.replies.set_reported_parameters(parameters)
         startup = ";".join(map("=".join, self.login.parameters.items())).replace("-", "_")
-        self.requests.add_commit_flags(scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT)
+        self.exchange.requests.add_commit_flags(scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT)
         self.report_opt_out()
         self.apply_replay_policy()
-        if self.pool_handle is not None:
-            self.catalog.require_definitions()
+        if self.link.pool_handle is not None:
+            self.link.catalog.require_definitions()
         self._reset_placement()
         self.apply_holds()
         if server is not None:
             self._continue_on(server)
             self.release_pooled_server()
+
+    def accept_role(self, version: RoleVersion) -> None:
+        self.links.accept_role(version)
+
+    def on_client_data(self, data: bytes) -> None:
+        self.fast_path.on_client_data(data)
+
+    def on_server_data(self, data: bytes) -> None:
+        self.fast_path.on_server_data(data)
+
+    @_outside_event
+    def track_messages(self) -> None:
+        """Continue on the general path, which alone can hold, shed or throttle a statement."""
 
     def defer_login(self, login: ProvisionalLogin | None) -> None:
         """Require the verification of ``login``, if any, before the first statement that is not routed."""
@@ -352,40 +447,39 @@ class Session(FastPath):
     def set_cancel_key(self, process_id: int, secret: bytes) -> None:
         """Replace the values for BackendKeyData, before the session is registered."""
         self.process_id = process_id
-        self.replies.process_id = process_id
+        self.exchange.replies.process_id = process_id
         self.cancel_key = secret
 
+    @_outside_event
     def on_client_lost(self) -> None:
         """End the session. Idempotent, because Terminate and the closing of the socket both lead here."""
-        if not (self.phase in FAST_BATCH_PHASES or self._is_client_waiting()):
+        if not self.is_client_waiting():
             self.timer.restart(time.monotonic())
         if self.is_closed:
             return
-        self.fall_back()
         record_abandoned_commit(self)
         wait_task = self._wait_task
         self._move_to(Phase.CLOSED)
         if self._recovery is not None:
             self._recovery.abandon()
-        if self.record is not None:
-            self.record.clear()
+        self.exchange.clear_record()
         self._end_state_check()
         self.timer.close(time.monotonic())
         if wait_task is not None:
             self._cancel_task(wait_task)
-        if self._confirmation.is_verifying:  # the statement has ended, so it does not become an orphan
-            self.endpoint.admission.release_unused(self.permit)
+        if self.delivery.is_verifying:  # the statement has ended, so it does not become an orphan
+            self.permits.release(WorkEnd.UNUSED)
         server = self.server
-        withheld = self._confirmation.take_withheld()
+        withheld = self.delivery.take(Withholding.UNCONFIRMED)
         self._detach(DetachReason.SESSION_ENDED)
         if server is not None and withheld:
             self.endpoint.orphans.deliver(server, withheld)
         self.endpoint.throttle.forget_session(self)
 
+    @_outside_event
     def terminate(self, report: m.ErrorReport | None) -> None:
         """Close both connections, sending ``report`` to the client first, as 08007 if its work may commit."""
-        self.fall_back()
-        is_truncated = self.replies.inside_frame and not self.attempt.withheld
+        is_truncated = self.exchange.replies.inside_frame and not self.delivery.peek(Withholding.ROUTED_READ)
         if report is not None:
             unresolved = None if self._recovery is None else self._recovery.unresolved
             report = qualify_termination(self, report, unresolved)
@@ -393,33 +487,33 @@ class Session(FastPath):
         self.on_client_lost()
         self.client.close(None if is_truncated else report)  # the client would read it as the rest of a row
 
+    @_outside_event
     def take_held_input(self) -> bytes | None:
         """Return the input that no server has received, and end the session; return None if it is not idle.
 
         A session whose next statement is waiting counts as idle, and so does a pinned one.
         """
-        self.fall_back()
         self.end_idle_batch()
-        if self.phase not in (Phase.TRACKING, Phase.WAITING):
+        if self.phase not in (Phase.TRACKING, Phase.WAITING) or self.inspection is not None:
             return None
-        is_retrying = self.attempt.earlier_loss or self.attempt.pending_check
+        is_retrying = self.exchange.attempt.earlier_loss or self.exchange.attempt.pending_check
         is_recovering = self._recovery or is_retrying or self._unreported_loss
-        is_unfinished = self.routed or self.rejection
-        is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
-        if is_recovering or is_unfinished or is_partial or self.is_client_backlogged:
+        is_unfinished = self.link.routed or self.rejection
+        is_partial = self.exchange.parser.inside_frame or not self.exchange.replies.is_between_messages
+        if is_recovering or is_unfinished or is_partial or self.links.is_client_backlogged:
             return None
-        if not self.response_queue.is_idle or self._may_pass_hold() or not self._close_idle_server():
+        if not self.exchange.queue.is_idle or self._may_pass_hold() or not self._close_idle_server():
             return None
-        data = self.client_parser.take()
+        data = self.exchange.parser.take()
         self.timer.request = b""  # the request has not failed
         self.on_client_lost()
         return data
 
+    @_outside_event
     def cancel(self) -> ServerConnection | None:
         """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
         self.timer.is_cancelled = True
-        self.fall_back()
-        self.attempt.rule_out_resend()
+        self.exchange.attempt.rule_out_resend()
         if self._recovery is not None and self._recovery.unresolved is not None:
             self._recovery.unresolved.cancel()
             return None
@@ -431,48 +525,47 @@ class Session(FastPath):
             self._cancel_wait()
             self.rejection = _CANCEL_ERROR
             return None
-        if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
-            if self.record is not None:
-                self.record.discard(IneligibleReason.CANCELED)
+        if self.exchange.queue.head is not None:  # a statement queued behind it keeps waiting
+            if self.exchange.record is not None:
+                self.exchange.record.discard(IneligibleReason.CANCELED)
             return self.server
-        if self._wait_task is not None and not self.client_parser.is_empty:
+        if self._wait_task is not None and not self.exchange.parser.is_empty:
             self._cancel_wait()
             self._resume_after_wait(Reject(_CANCEL_ERROR))
         return None
 
     def _is_behind_own_query(self) -> bool:
         """Return whether the client's only unanswered statement waits for a query between transactions."""
-        is_checking = self.inspection is not None and not self._state_check.deferred_response
+        is_checking = self.inspection is not None and not self.delivery.peek(Withholding.STATE_CHECK)
         is_describing = self._stall is not None and not self._stall.message
-        return (is_checking or is_describing) and self.client_parser.next_kind in WORK_STARTING_MESSAGES
+        return (is_checking or is_describing) and self.exchange.parser.next_kind in WORK_STARTING_MESSAGES
 
     def reroute(self) -> None:
         """Apply a routing change: drop a server that must not be used, and hold or release statements and responses."""
-        if self.server is None or self._routed_read is not None:  # a session in a wait queue keeps its position
-            return
-        self.fall_back()
-        server = self.server
-        if server is None:
-            return
+        if self.server is not None and self._routed_read is None:  # a session in a wait queue keeps its position
+            self._apply_routing(self.server)
+
+    @_outside_event
+    def _apply_routing(self, server: ServerConnection) -> None:
         reason = find_drop_reason(self, server)
         if reason is not None:
             server.abort(reason)
             return
         server.on_hold = self.endpoint.must_hold(server)
-        if self._confirmation.withheld and not self.endpoint.must_withhold(server):
+        if self.delivery.is_unconfirmed and not self.endpoint.must_withhold(server):
             self._release_withheld(server, is_verified=False)
 
     def is_route_current(self, server: ServerConnection) -> bool:
         """Return whether `reroute` would only take the session, which uses ``server``, off the fast path."""
         endpoint = self.endpoint
-        if server.on_hold or self._confirmation.withheld or endpoint.must_hold(server):
+        if server.on_hold or self.delivery.is_unconfirmed or endpoint.must_hold(server):
             return False
         return endpoint.get_drop_reason(server) is None and not endpoint.has_better_target(server)
 
     def apply_holds(self) -> None:
         """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
         if self.is_held:
-            self.fall_back()
+            self.track_messages()
         else:
             self.sequences.on_hold_released()
         self._mark_outdated()
@@ -480,43 +573,42 @@ class Session(FastPath):
     def _mark_outdated(self) -> None:
         holds = self.endpoint.databases.holds
         if holds.result_changes and holds.may_change_results(self.login.database):
-            self.state.mark_outdated()
+            self.exchange.state.mark_outdated()
 
     def apply_replay_policy(self) -> None:
         """Start or stop recording the session's transactions. One that is in progress is not recorded."""
         endpoint = self.endpoint
         is_enabled = endpoint.routing.policy.is_replay_enabled
-        if is_enabled and self.record is None and endpoint.kind is EndpointKind.WRITE:
-            self.record = TransactionRecord(endpoint.replays.memory)
-            self.state.previous_prepared = {}
-            if self.phase in FAST_BATCH_PHASES or not self.response_queue.is_idle:
-                self.record.discard(IneligibleReason.SESSION_STATE)
-        elif not is_enabled and self.record is not None:
-            self.record.clear()
-            self.record = None
-            self.state.previous_prepared = None
+        if is_enabled and self.exchange.record is None and endpoint.kind is EndpointKind.WRITE:
+            self.exchange.record = TransactionRecord(endpoint.replays.memory)
+            self.exchange.state.previous_prepared = {}
+            if self.fast_path.has_batch or not self.exchange.queue.is_idle:
+                self.exchange.record.discard(IneligibleReason.SESSION_STATE)
+        elif not is_enabled and self.exchange.record is not None:
+            self.exchange.record.clear()
+            self.exchange.record = None
+            self.exchange.state.previous_prepared = None
 
     def enable_read_routing(self, route: ReadRoute, *, prefers_standbys: bool = False) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
         self.read_router = ReadRouter(self, route, self.get_throttling, prefers_standbys=prefers_standbys)
-        self.catalog.require_definitions()
+        self.link.catalog.require_definitions()
         self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
-        if self.socket is not None:
-            self.attach_socket(self.socket)
+        self.fast_path.enable_routing(self.read_router)
 
     def apply_route_setting(self) -> None:
         """Enable read routing if the session has set ``holdfast.route`` to ``auto``."""
         is_eligible = self.read_router is None and self.endpoint.kind is EndpointKind.WRITE
-        if is_eligible and get_proxy_setting(self.state.proxy_settings, ROUTE) == AUTO:
+        if is_eligible and get_proxy_setting(self.exchange.state.proxy_settings, ROUTE) == AUTO:
             self.enable_read_routing(ReadRoute.PRIMARY)
 
     def report_opt_out(self) -> None:
         """Tell the endpoint if this session has ever lowered synchronous_commit."""
-        if self.requests.commit_flags & SKIPS_WAIT:
+        if self.exchange.requests.commit_flags & SKIPS_WAIT:
             self.endpoint.opt_outs.add(self.login, self.endpoint.routing.epoch)
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
-        self.is_client_backlogged = is_backlogged
+        self.links.is_client_backlogged = is_backlogged
         if not is_backlogged and self.timer.request:
             self.timer.restart(time.monotonic())
         if self.server is not None:
@@ -529,27 +621,27 @@ class Session(FastPath):
 
     # Describe
 
-    def _try_route(self, data: bytes) -> bool:
+    def try_route(self, data: bytes) -> bool:
         router = self.read_router
         assert router is not None
         router.transaction.count_input()
-        if self._parked is not None and self._parked.has_unverified_state:  # a standby would lack that state
+        if self.links.parked is not None and self.links.parked.has_unverified_state:  # a standby would lack that state
             router.record_write()
             return False
         result = router.route(data)
         if result is None:
             if router.transaction.is_open:
-                self.fall_back()
+                self.track_messages()
             return False
-        self._stats.received_bytes += len(data)
+        self.endpoint.databases.get(self.login.database).stats.received_bytes += len(data)
         self.timer.request = data
         if isinstance(result, Wait):
-            self.client_parser.append(data)
+            self.exchange.parser.append(data)
             self._start_wait(result)
             return True
         self._attach_routed(result)
-        if not self._try_send_routed(result.server, data):
-            self._process_client_data(data)
+        if not self.fast_path.try_send_routed(result.server, data):
+            self.process_client_data(data)
         return True
 
     def _attach_routed(self, work: RoutedWork) -> None:
@@ -559,27 +651,27 @@ class Session(FastPath):
         if work.text:  # a single read does not pass through the stages
             self._admission_control.count_statement(work.text)
 
-    def _process_client_data(self, data: bytes) -> None:
+    @_outside_event
+    def process_client_data(self, data: bytes) -> None:
         if self.is_closed:
             return
-        self.fall_back()
-        self._is_unused = False
+        self.fast_path.is_unused = False
         if data and (replay := self._replay) is not None:
             replay.hold_input(data)
             self._limit_input(len(replay.held_input))
             return
         if not self._is_reading:
-            self.client_parser.append(data)
-            self._limit_input(self.client_parser.buffered_bytes)
+            self.exchange.parser.append(data)
+            self._limit_input(self.exchange.parser.buffered_bytes)
             return
-        if self.response_queue.head is None:
-            self.sent_s = time.monotonic()
+        if self.exchange.queue.head is None:
+            self.exchange.sent_s = time.monotonic()
         try:
             self._process_messages(data)
         except ProtocolViolationError as violation:
             log.info("client.malformed", port=self.endpoint.kind, reason=str(violation))
             self.terminate(m.fatal("08P01", str(violation)))
-        if self.state.channels and self.server is None and self.response_queue.is_idle and self.is_unblocked():
+        if self.exchange.state.channels and self.server is None and self.exchange.queue.is_idle and self.is_unblocked():
             self._start_wait(Wait(self._acquire_server))  # an idle listener may never send a statement
 
     def _limit_input(self, buffered_bytes: int) -> None:
@@ -588,26 +680,26 @@ class Session(FastPath):
 
     def _resume(self) -> None:
         self.client.pause_reading(False)
-        self._process_client_data(b"")
+        self.process_client_data(b"")
 
     def _process_messages(self, data: bytes) -> None:
         """Pass each message through the stages, until one must wait. Those that continue are sent in one write."""
-        buffer, frames = rewrite_messages(*self.client_parser.feed(data))
+        buffer, frames = rewrite_messages(*self.exchange.parser.feed(data))
         outgoing: list[bytes] = []
         try:
             for kind, start, end in frames:
-                request = Request(kind, buffer, start, end, self.requests)
+                request = Request(kind, buffer, start, end, self.exchange.requests)
                 decision = self._process_message(request, outgoing)
                 if decision is not None:
                     self._flush(outgoing)
                 if isinstance(decision, Reject):
                     decision = self._reject(request, decision.report)
                 if decision is not None:
-                    self.client_parser.push_back(buffer[end : frames[-1][2]])
+                    self.exchange.parser.push_back(buffer[end : frames[-1][2]])
                     self._carry_out(decision, request.message)
                     return
                 if kind != m.COPY_DATA and end < frames[-1][2] and not self._is_reading:
-                    self.client_parser.push_back(buffer[end : frames[-1][2]])
+                    self.exchange.parser.push_back(buffer[end : frames[-1][2]])
                     return
         finally:
             self._flush(outgoing)  # messages before a malformed one run, as on a direct connection
@@ -620,18 +712,18 @@ class Session(FastPath):
     def _process_message(self, request: Request, outgoing: list[bytes]) -> Decision:
         """Answer the message, or add it to ``outgoing``, or else return the decision that prevents both."""
         kind = request.kind
-        queue = self.response_queue
+        queue = self.exchange.queue
         if kind == CONTINUED:
-            if self._is_forwarding:
+            if self.exchange.is_forwarding:
                 outgoing.append(request.message)
             return None
-        self._is_forwarding = False
+        self.exchange.is_forwarding = False
         if kind == m.TERMINATE:
             if queue.head is not None and not queue.is_copying_in and self.phase is Phase.TRACKING:
                 return Stall()  # PostgreSQL executes and answers everything that precedes it
             self._flush(outgoing)
             if self.read_router is None and self.is_unblocked():  # routed input is not recorded
-                self._offer_for_reuse()
+                self.links.offer_for_reuse()
             self.terminate(None)
         elif isinstance(self._phase_data, m.ErrorReport):
             self._send_final_error()
@@ -648,7 +740,7 @@ class Session(FastPath):
         return None
 
     def _run_stages(self, request: Request, outgoing: list[bytes]) -> Decision:
-        queue = self.response_queue
+        queue = self.exchange.queue
         if not (self.timer.request or self._recovery or queue.head):
             self.timer.request = request.with_following
         if self.rejection is not None:
@@ -661,8 +753,8 @@ class Session(FastPath):
                 return decision
         server = self.server
         assert server is not None
-        if self.response_queue.is_settled:
-            self.attempt.begin()
+        if self.exchange.queue.is_settled:
+            self.exchange.attempt.begin()
         if (decision := self._prepare(request, server, outgoing)) is not None:
             return decision
         outgoing.append(self._send_message(request, server))
@@ -672,14 +764,14 @@ class Session(FastPath):
         """Act on a decision, after which ``message`` passes through the stages again."""
         match decision:
             case Wait():
-                self.client_parser.push_back(message)
+                self.exchange.parser.push_back(message)
                 self._start_wait(decision)
             case Stall():
                 stall, injected = self._preflight.begin_stall(decision.messages, message)
                 self._move_to(Phase.STALLED, stall)
                 self._flush([injected])
             case Restart():
-                self.client_parser.push_back(message)
+                self.exchange.parser.push_back(message)
                 self._detach(DetachReason.RELEASED)
                 self._resend(decision)
 
@@ -695,7 +787,7 @@ class Session(FastPath):
             return None
         if not self.is_held:
             return self._state_check.await_agent_exit(request)
-        queue = self.response_queue
+        queue = self.exchange.queue
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
         if not queue.is_idle or self.sequences.passes_hold(request):
@@ -709,7 +801,7 @@ class Session(FastPath):
     def on_hold_started(self) -> None:
         """Give up the admission permit, which is useless without a server and which other clients may need."""
         self._time_wait(HELD)
-        self.endpoint.admission.defer(self.permit)
+        self.permits.release(WorkEnd.DEFERRED)
 
     def _report_lost_transaction(self, request: Request, reason: str) -> Decision:
         """Report the loss of an idle transaction, unless the message is part of a ROLLBACK.
@@ -719,9 +811,9 @@ class Session(FastPath):
         """
         sql = request.sql
         if request.kind == m.DESCRIBE:
-            sql = self.requests.get_described_sql(request.buffer, request.start)
-        is_end = ends_lost_transaction(sql or b"", may_commit=self.response_queue.status == m.IN_TRANSACTION)
-        if not (is_end or request.kind == m.CLOSE or self.response_queue.is_skipping):
+            sql = self.exchange.requests.get_described_sql(request.buffer, request.start)
+        is_end = ends_lost_transaction(sql or b"", may_commit=self.exchange.queue.status == m.IN_TRANSACTION)
+        if not (is_end or request.kind == m.CLOSE or self.exchange.queue.is_skipping):
             return Reject(build_transaction_lost_error(reason))
         if request.kind in EXECUTING_MESSAGES:
             self._unreported_loss = None
@@ -729,13 +821,13 @@ class Session(FastPath):
 
     def _try_roll_back(self, request: Request) -> bool:
         """Answer the usual end of a failed block that no server has, instead of waiting for a connection."""
-        if self.response_queue.status != m.IN_FAILED_TRANSACTION or request.kind != m.QUERY:
+        if self.exchange.queue.status != m.IN_FAILED_TRANSACTION or request.kind != m.QUERY:
             return False
         command = request.message[HEADER_BYTES:-1].strip(b"; \n").lower()
         if command != b"rollback" and (command != b"commit" or self._unreported_loss):
             return False
         self._unreported_loss = None
-        self.state.remove_prepared(b"")  # as by any simple Query
+        self.exchange.state.remove_prepared(b"")  # as by any simple Query
         self._abort_transaction(m.IDLE)
         self._deliver(_ROLLBACK_RESPONSE)
         return True
@@ -749,23 +841,23 @@ class Session(FastPath):
             return decision
         if not self.permit.is_admitted:  # the traffic class selects the pool
             requested_class = self._admission_control.find_requested_class(request)
-            if requested_class or self.permit_version != self.endpoint.admission.version:
-                self._renew_permit(requested_class)
+            if requested_class or self.permits.version != self.endpoint.admission.version:
+                self.links.renew_permit(requested_class)
         is_shed = self.permit.traffic_class in self.endpoint.admission.shedding.classes and self._replay is None
         if is_shed and (decision := self._admission_control.decide_shedding(request, router)):
             return decision
-        if self.provisional_login is not None and self.routed is None:
-            self.endpoint.admission.defer(self.permit)
+        if self.provisional_login is not None and self.link.routed is None:
+            self.permits.release(WorkEnd.DEFERRED)
             return Wait(partial(self._verify_login, self.provisional_login))
-        may_be_throttled = self.endpoint.throttle.may_delay_any or self._admission_control.throttling is not None
+        may_be_throttled = self.endpoint.throttle.may_delay_any or self.permits.throttling is not None
         if may_be_throttled and (decision := self.get_throttling().decide(request)):
             return decision
         if self.server is None and (server := self._find_ready_server(request)) is not None:
             server.on_hold = self.endpoint.must_hold(server)
             self._attach(server)
         if self.server is None or self._must_reacquire(self.server):
-            if self.pool_handle is None or not self.endpoint.can_serve():
-                self.endpoint.admission.defer(self.permit)  # a permit is of no use without a server
+            if self.link.pool_handle is None or not self.endpoint.can_serve():
+                self.permits.release(WorkEnd.DEFERRED)  # a permit is of no use without a server
             return Wait(self._acquire_server)
         return None if self._placement is None else self._placement.decide(request, self.server)
 
@@ -780,25 +872,25 @@ class Session(FastPath):
 
     def _find_ready_server(self, request: Request) -> ServerConnection | None:
         """Take a pooled or parked connection that already has the session's state, if there is one."""
-        if self.pool_handle is not None:
-            return self.pool_handle.try_acquire(self.state, self.response_queue.status)
-        parked = self._parked
+        if self.link.pool_handle is not None:
+            return self.link.pool_handle.try_acquire(self.exchange.state, self.exchange.queue.status)
+        parked = self.links.parked
         if parked is None or not parked.is_open or parked.status != m.IDLE:
             return None
         if request.uses_fresh_unnamed:
-            self._skip_unnamed_on_resume()
+            self.links.skip_unnamed_on_resume()
         if self.endpoint.get_drop_reason(parked) is not None or self.get_replay_steps(parked):
             return None
         self.endpoint.replicas.parked.discard(parked)
-        return self._take_parked()
+        return self.links.take_parked()
 
     def _must_reacquire(self, server: ServerConnection) -> bool:
         """Return whether a new transaction must wait, or move to another server, instead of using ``server``."""
-        if self.routed is not None or not self.response_queue.is_idle:
+        if self.link.routed is not None or not self.exchange.queue.is_idle:
             return False
         if server.on_hold or self.endpoint.must_withhold(server):
             return True
-        is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
+        is_bound = self.exchange.state.pins or (self._placement is not None and self._placement.is_bound)
         return not is_bound and self.endpoint.has_better_target(server)
 
     async def _acquire_server(self, waiter: PoolWaiter | None = None) -> ServerConnection | Reject:
@@ -806,64 +898,64 @@ class Session(FastPath):
         try:
             server = await self._resume_parked() or await self.endpoint.acquire(self, waiter=waiter)
         except HoldFailedError as error:
-            if self.server is None and self.state.channels:  # a listener would not learn of the rejection
+            if self.server is None and self.exchange.state.channels:  # a listener would not learn of the rejection
                 raise ServerRefusedError(error.report) from None
             return Reject(error.report)
         if self.permit.is_admitted:
             is_admitted = self.permit.restart_timer(time.monotonic() * 1000)
             # Request admission again after a slow login, but not after a wait in the pool, which could repeat forever.
             if not is_admitted and server.connected_at_s >= requested_s:
-                self.endpoint.admission.defer(self.permit)
+                self.permits.release(WorkEnd.DEFERRED)
         return server
 
     async def _resume_parked(self) -> ServerConnection | None:
-        parked = self._take_parked()
-        stale = self.state.stale
-        substituted = self.state.substituted
+        parked = self.links.take_parked()
+        stale = self.exchange.state.stale
+        substituted = self.exchange.state.substituted
         server = None if parked is None else await self.endpoint.resume(parked, self)
         if server is None and parked is not None and parked.has_unverified_state:
-            loss = classify_connection_loss(self.response_queue)
+            loss = classify_connection_loss(self.exchange.queue)
             reason = "the connection to the primary was closed while the session was not using it"
             raise ServerRefusedError(build_pinned_session_error(loss, reason, [PinReason.UNVERIFIED]))
         if server is not None:  # unlike a new connection, it still has their placeholders
-            self.state.stale |= stale
-            self.state.substituted |= substituted
+            self.exchange.state.stale |= stale
+            self.exchange.state.substituted |= substituted
         return server
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
         preamble = find_preamble(self) or ()
-        status = m.IDLE if preamble else self.response_queue.status
-        if self.pool_handle is not None:
-            steps = self.pool_handle.get_replay_steps(self.state, server, status)
+        status = m.IDLE if preamble else self.exchange.queue.status
+        if self.link.pool_handle is not None:
+            steps = self.link.pool_handle.get_replay_steps(self.exchange.state, server, status)
         elif server.parked_statements is not None:
-            steps = self.state.build_resume(status, server.backend_state, server.parked_statements)
+            steps = self.exchange.state.build_resume(status, server.backend_state, server.parked_statements)
         else:
-            steps = self.state.build_replay(status)
+            steps = self.exchange.state.build_replay(status)
         return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
-        self.state.mark_stale(names)
+        self.exchange.state.mark_stale(names)
 
     def _continue_on(self, server: ServerConnection) -> None:
         """Attach a connection for which the session has waited, during which time the routing may have changed."""
-        if self.server is not None and self.state.pins:
+        if self.server is not None and self.exchange.state.pins:
             server.close()
-            loss = classify_connection_loss(self.response_queue)
+            loss = classify_connection_loss(self.exchange.queue)
             reason = "the session has to move to another server"
-            self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
+            self.terminate(build_pinned_session_error(loss, reason, sorted(self.exchange.state.pins)))
             return
         self._attach(server)
         self.sequences.on_attached(server)
         self.reroute()
-        if self.state.channels and server is self.server:
+        if self.exchange.state.channels and server is self.server:
             self.client.write(RESTORED_NOTICE)
             if notifications := server.take_unread():
-                self._process_server_data(notifications)
+                self.process_server_data(notifications)
 
     def _reset_placement(self) -> None:
-        if self._placement is not None and self.response_queue.is_idle and not (self._stall or self._wait_task):
+        if self._placement is not None and self.exchange.queue.is_idle and not (self._stall or self._wait_task):
             self._placement.reset()
 
     # Admit, prepare and send
@@ -872,9 +964,9 @@ class Session(FastPath):
         if (decision := self._admission_control.decide(request)) is not None:
             return decision
         self._admission_control.count_execution(request)
-        if self.response_queue.status != m.IDLE and self.response_queue.is_between_statements:
-            self.statement_started_ms = time.monotonic() * 1000
-            self.permit.mark_active(self.statement_started_ms)
+        if self.exchange.queue.status != m.IDLE and self.exchange.queue.is_between_statements:
+            self.exchange.statement_started_ms = time.monotonic() * 1000
+            self.permit.mark_active(self.exchange.statement_started_ms)
         return None
 
     def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Decision:
@@ -888,12 +980,12 @@ class Session(FastPath):
         if isinstance(discard, Reject):
             return discard
         if discard:
-            if self.response_queue.head is not None:  # earlier messages may fail
+            if self.exchange.queue.head is not None:  # earlier messages may fail
                 return Stall()
             outgoing.append(discard_sequences(self, discard))
-        if self.pool_handle is None and request.kind == m.BIND and request.sql is None:
+        if self.link.pool_handle is None and request.kind == m.BIND and request.sql is None:
             outgoing.append(self._preflight.close_forgotten(request.message))
-        if request.kind == m.EXECUTE or (self.pool_handle is None and not self.state.stale):
+        if request.kind == m.EXECUTE or (self.link.pool_handle is None and not self.exchange.state.stale):
             return None
         probes = self._preflight.verify_shape(request.message, server.backend_state, request.buffer, request.end)
         return None if probes is None else Stall(probes)
@@ -901,28 +993,29 @@ class Session(FastPath):
     def _send_message(self, request: Request, server: ServerConnection) -> bytes:
         """Track a message, and return it as ``server`` must receive it, with the proxy's own messages around it."""
         kind = request.kind
-        queue = self.response_queue
+        queue = self.exchange.queue
         before = b""
         after = b""
-        if self.attempt.is_read_only and (self._preflight.is_proxy_batch or not queue.in_batch):
+        if self.exchange.attempt.is_read_only and (self._preflight.is_proxy_batch or not queue.in_batch):
             before = register_injected(queue, build_read_only_messages())
         self._record_request(request)
-        response = self.requests.track(kind, request.buffer, request.start, request.end)
+        response = self.exchange.requests.track(kind, request.buffer, request.start, request.end)
         self._state_check.record_activity(kind, response, request.buffer, request.start)
-        if kind == m.QUERY and self.attempt.is_read_only:  # a Query cannot join the hidden SET's transaction
-            self.state.remove_prepared(b"")  # as by any simple Query
-            self._reconcile_names()
+        if kind == m.QUERY and self.exchange.attempt.is_read_only:  # a Query cannot join the hidden SET's transaction
+            self.links.forget_unnamed()
             messages = build_extended_query(request.message[HEADER_BYTES:-1])
             return before + register_injected(queue, [*messages, (m.SYNC_MESSAGE, None)])
         if self.endpoint.commit_tracker.is_enabled:
-            before += self._get_commit_tracking().track(kind, response, request.buffer, request.start)
+            before += self.get_commit_tracking().track(kind, response, request.buffer, request.start)
         message = request.message
-        if self.pool_handle is not None:
+        if self.link.pool_handle is not None:
             if response is not None and (database := find_exclusive_database(response.sql or b"")) is not None:
                 self.endpoint.pools.close_idle_in_database(database)
                 self.endpoint.admission.group.notify_siblings("close_idle", database)
-            names = self.pool_handle.names
-            message = names.translate(kind, response, message, server.backend_state, queue, self.state.settings_key)
+            names = self.link.pool_handle.names
+            message = names.translate(
+                kind, response, message, server.backend_state, queue, self.exchange.state.settings_key
+            )
         else:
             message = self.sequences.translate(request)
         queue.on_sent(kind, response)
@@ -932,22 +1025,22 @@ class Session(FastPath):
 
     def _record_request(self, request: Request) -> None:
         self._preflight.on_client_message()
-        self._is_forwarding = True
+        self.exchange.is_forwarding = True
         if self.timer.phase or self.timer.server is None:
             self.timer.on_sent(self.server, time.monotonic())
-        self.attempt.record_request(request.message)
-        if request.kind in BATCH_ENDING_MESSAGES and (self.attempt.earlier_loss or self._routed_read):
+        self.exchange.attempt.record_request(request.message)
+        if request.kind in BATCH_ENDING_MESSAGES and (self.exchange.attempt.earlier_loss or self._routed_read):
             self._move_to(Phase.RUNNING_ALONE)
-        self._record_for_replay(request.message)
-        if self.response_queue.is_idle:
-            self._result_recorder = None
-            if self.endpoint.stale_cache.is_enabled and self.routed is None:
-                self._result_recorder = self._get_stale_results().start_recording_messages(request.with_following)
+        self.exchange.record_for_replay(request.message)
+        if self.exchange.queue.is_idle:
+            self.exchange.result_recorder = None
+            if self.endpoint.stale_cache.is_enabled and self.link.routed is None:
+                self.exchange.result_recorder = StaleResults(self).start_recording_messages(request.with_following)
 
     # Waits
 
     def _time_wait(self, timer_phase: int) -> None:
-        if self.response_queue.head is None:  # otherwise the timer belongs to a running request
+        if self.exchange.queue.head is None:  # otherwise the timer belongs to a running request
             self.timer.enter(timer_phase, time.monotonic())
 
     def _start_wait(self, wait: Wait) -> None:
@@ -968,9 +1061,7 @@ class Session(FastPath):
             raise
 
     def _end_wait(self) -> None:
-        if self.phase is Phase.CHECKING_AND_WAITING:
-            self._move_to(Phase.CHECKING, self.inspection)
-        elif self._wait_task is not None:
+        if self._wait_task is not None:
             self._move_to(Phase.TRACKING)
 
     async def _await_result(self, wait: Wait) -> None:
@@ -1011,7 +1102,9 @@ class Session(FastPath):
         return None
 
     def _on_wait_done(self, task: asyncio.Task[None]) -> None:
-        self._stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
+        self.endpoint.databases.get(self.login.database).stats.wait_ms += (
+            time.monotonic() - self._wait_started_s
+        ) * 1000
         if not task.cancelled() and task.exception() is not None:
             self.terminate(None)  # otherwise the client would wait forever
             task.result()  # re-raise, so that the event loop logs it
@@ -1023,12 +1116,11 @@ class Session(FastPath):
 
     def _cancel_task(self, task: asyncio.Task[None]) -> None:
         task.cancel()
-        if self.response_queue.head is None or not self.permit.is_admitted:  # else it is a running statement's
-            self.endpoint.admission.withdraw(self.permit)
-        self._release_query_permits()
+        is_pipelined = self.exchange.queue.head is not None
+        self.permits.release(WorkEnd.WITHDRAWN_FROM_PIPELINE if is_pipelined else WorkEnd.WITHDRAWN)
 
-    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
-        self.client_parser.append(data)
+    def wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
+        self.exchange.parser.append(data)
         self._start_wait(Wait(partial(self._acquire_server, waiter)))
         self._time_wait(HELD if waiter.is_held else QUEUED)
         pool = self.pool
@@ -1039,15 +1131,20 @@ class Session(FastPath):
         release_hold(self.endpoint, waiter, self.traffic_class)
         waiter.abandon(pool)
 
-    def _wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
-        self.client_parser.append(data)
+    def wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
+        self.exchange.parser.append(data)
         self._start_wait(Wait(partial(self._admission_control.wait_for, future)))
 
     # Rejections
 
+    def reject_input(self, data: bytes, report: m.ErrorReport) -> None:
+        """Answer a batch whose wait on the fast path has failed."""
+        self.rejection = report
+        self.process_client_data(data)
+
     def _reject(self, request: Request, report: m.ErrorReport) -> Stall | None:
         """Answer a message that is not sent with ``report``, or with a stale result."""
-        queue = self.response_queue
+        queue = self.exchange.queue
         self.rejection = None
         if self._replay is not None:
             self._replay.interrupt(is_rejection=True)
@@ -1058,26 +1155,25 @@ class Session(FastPath):
         is_in_block = self.server is not None and queue.status == m.IN_TRANSACTION and queue.is_between_statements
         if report is _CANCEL_ERROR and is_in_block:  # only an error on the server keeps the savepoints
             self.rejection = report
-            if self.record is not None:
-                self.record.discard(IneligibleReason.CANCELED)
+            if self.exchange.record is not None:
+                self.exchange.record.discard(IneligibleReason.CANCELED)
             return Stall(build_hidden_failure(report))
         is_awaited_error = self._unreported_loss is not None
         self._unreported_loss = None  # any error tells the client that its transaction has failed
         response = self._find_fallback(report, request)
         report = self._adjust_for_retry(report)
         is_survivable = report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self)
-        is_survivable |= self.attempt.is_server_error(report)
+        is_survivable |= self.exchange.attempt.is_server_error(report)
         is_survivable = is_survivable and report is not VALUE_LOST_ERROR
-        self.attempt.end()
-        batch = RejectedBatch(report, queue.status, self.requests.texts, self.requests.portals)
+        self.exchange.attempt.end()
+        batch = RejectedBatch(report, queue.status, self.exchange.requests.texts, self.exchange.requests.portals)
         batch.add(request)
         can_end_batch = queue.is_between_statements or is_awaited_error
         if response is None and not (is_survivable and can_end_batch and self._can_follow(batch)):
             self.terminate(make_fatal(report))
             return None
-        self._release_query_permits()
+        self.permits.release(WorkEnd.ABANDONED if queue.is_idle else WorkEnd.REJECTED)
         if queue.is_idle:
-            self.endpoint.admission.release_unused(self.permit)
             self.release_pooled_server()
         elif queue.status == m.IN_TRANSACTION or is_awaited_error or self.server is None:
             self._abort_transaction(m.IN_FAILED_TRANSACTION)  # it must not commit without the statement
@@ -1092,7 +1188,7 @@ class Session(FastPath):
 
     def _adjust_for_retry(self, report: m.ErrorReport) -> m.ErrorReport:
         """Replace an error that claims that nothing was executed, if an earlier attempt may have written."""
-        earlier = self.attempt.earlier_loss
+        earlier = self.exchange.attempt.earlier_loss
         if earlier is None or not earlier.may_have_written:
             return report
         return build_outcome_unknown_error(earlier.reason)
@@ -1110,19 +1206,22 @@ class Session(FastPath):
     def _forget_replaced_statement(self, request: Request) -> None:
         """Drop the unnamed statement, as a failed Parse does. A later Bind must not run the previous text."""
         if request.parses_unnamed:
-            self.requests.texts.pop(b"", None)
-            self.state.remove_prepared(b"")
-            self._reconcile_names()
+            self.exchange.requests.texts.pop(b"", None)
+            self.links.forget_unnamed()
 
     def _can_follow(self, batch: RejectedBatch) -> bool:
         """Return whether the session can be put into the state in which the client expects it after the error."""
-        must_detach = batch.status != self.response_queue.status
-        if must_detach and self.server is not None and (self.state.pins or self._may_have_unverified_state()):
+        must_detach = batch.status != self.exchange.queue.status
+        if (
+            must_detach
+            and self.server is not None
+            and (self.exchange.state.pins or self.links.may_have_unverified_state())
+        ):
             return False
         return batch.is_status_known
 
     def _end_rejected_batch(self, batch: RejectedBatch) -> None:
-        if batch.status != self.response_queue.status:
+        if batch.status != self.exchange.queue.status:
             self._abort_transaction(batch.status)
         self._reset_placement()
         self._deliver(m.ready_for_query(batch.status))
@@ -1130,19 +1229,18 @@ class Session(FastPath):
     def _abort_transaction(self, status: int) -> None:
         """Roll back whatever the server has open. The next connection is put into the transaction ``status``."""
         self._detach(DetachReason.RELEASED, status)
-        self.endpoint.admission.release_unused(self.permit)
-        self._reconcile_names()
-        self.state.on_connection_lost()
-        self.activity.clear()
-        if self.record is not None:
-            self.record.clear()
+        self.permits.release(WorkEnd.UNUSED)
+        self.links.reconcile_names()
+        self.exchange.state.on_connection_lost()
+        self.link.activity.clear()
+        self.exchange.clear_record()
 
-    def _try_serve_stale(self, data: bytes) -> bool:
-        stale_results = self._get_stale_results()
+    def try_serve_stale(self, data: bytes) -> bool:
+        stale_results = StaleResults(self)
         result = stale_results.find(data) if stale_results.is_needed() and not self.provisional_login else None
         if result is None:
             return False
-        self._record_bypassed_batch(result.batch)
+        self.links.record_bypassed_batch(result.batch)
         self.timer.request = data
         self._deliver(result.response)
         return True
@@ -1151,17 +1249,17 @@ class Session(FastPath):
         """Return a stale result, without ReadyForQuery, to send instead of ``report``."""
         if self.provisional_login or not (self.endpoint.stale_cache.is_enabled and StaleResults.may_replace(report)):
             return None
-        result = self._get_stale_results().find(request.with_following)
+        result = StaleResults(self).find(request.with_following)
         if result is None:
             return None
-        self._record_bypassed_batch(result.batch)
+        self.links.record_bypassed_batch(result.batch)
         return result.response[:-READY_BYTES]
 
     # Confirm
 
-    def _process_server_data(self, data: bytes, is_verified: bool = False) -> None:
+    @_outside_event
+    def process_server_data(self, data: bytes, is_verified: bool = False) -> None:
         """Track server data, or withhold it until the server's role and the commit's durability are confirmed."""
-        self.fall_back()
         server = self.server
         if server is None:
             return
@@ -1169,11 +1267,12 @@ class Session(FastPath):
             self._continue_state_check(self.inspection, data)
             return
         if isinstance(cancellation := self._phase_data, ThrottleCancellation):
+            self.delivery.withhold(Withholding.CANCELLATION, data)
             cancellation.feed(data)
             self._continue_cancellation(cancellation, server)
             return
         try:
-            if self._confirmation.try_withhold(server, data, self._finish_verification, is_verified=is_verified):
+            if try_withhold(self, server, data, self._finish_verification, is_verified=is_verified):
                 server.pause_reading(True)
             else:
                 self._track_response(data)
@@ -1183,41 +1282,37 @@ class Session(FastPath):
                 self.server.abort(f"protocol violation: {violation}")
 
     def _release_withheld(self, server: ServerConnection, *, is_verified: bool) -> None:
-        server.pause_reading(self.is_client_backlogged)
-        self._process_server_data(self._confirmation.take_withheld(), is_verified)
+        server.pause_reading(self.links.is_client_backlogged)
+        self.process_server_data(self.delivery.take(Withholding.UNCONFIRMED), is_verified)
 
-    def _choose_requirement(self) -> CommitRequirement | None:
-        return self._confirmation.choose_requirement()
+    def choose_requirement(self) -> CommitRequirement | None:
+        return choose_requirement(self)
 
     def _finish_verification(self, server: ServerConnection, verified_bytes: int, is_durable: bool) -> None:
         if server is not self.server:
             return
-        self._confirmation.end_verification()
+        self.delivery.is_verifying = False
         if is_durable:
-            self._release_withheld(server, is_verified=len(self._confirmation.withheld) == verified_bytes)
+            self._release_withheld(
+                server, is_verified=len(self.delivery.peek(Withholding.UNCONFIRMED)) == verified_bytes
+            )
         else:
             self._handle_server_loss(UNCONFIRMED_REASON, commit_unconfirmed=True)
 
     def verify_if_idle(self) -> bool:
         """Begin a verification without a statement from the client; return whether one has begun."""
-        if self.phase in FAST_BATCH_PHASES or not (self.is_unblocked() and self.response_queue.is_idle):
-            self.activity.require_review()
+        if self.fast_path.has_batch or not (self.is_unblocked() and self.exchange.queue.is_idle):
+            self.link.activity.require_review()
             return False
-        self.fall_back()
         return self._begin_state_check(b"")
 
+    @_outside_event
     def _begin_state_check(self, response: bytes) -> bool:
         """Verify the state if necessary; return whether ``response`` is deferred until that is done."""
-        inspection = self._state_check.begin(response, self.terminate)
-        if inspection is not None:
-            self._enter_check(inspection)
-        return inspection is not None
-
-    def _enter_check(self, inspection: Inspection) -> None:
-        if self._wait_task is None:
-            self._move_to(Phase.CHECKING, inspection)
-        else:
-            self._move_to(Phase.CHECKING_AND_WAITING, CheckAndWait(inspection, self._wait_task))
+        self.inspection = self._state_check.begin(self.terminate)
+        if self.inspection is not None:
+            self.delivery.withhold(Withholding.STATE_CHECK, response)
+        return self.inspection is not None
 
     def _continue_state_check(self, inspection: Inspection, data: bytes) -> None:
         try:
@@ -1235,17 +1330,17 @@ class Session(FastPath):
             self._complete_state_check(inspection)
 
     def _complete_state_check(self, inspection: Inspection) -> None:
-        if self._state_check.deferred_response:
-            self._admission_control.record_statement_end(self.replies)
-        self._confirmation.record_acknowledgment()
+        if self.delivery.peek(Withholding.STATE_CHECK):
+            self._admission_control.record_statement_end(self.exchange.replies)
+        record_acknowledgment(self)
         self._end_state_check()
         if inspection.client_data:
-            self._process_server_data(bytes(inspection.client_data))
+            self.process_server_data(bytes(inspection.client_data))
         elif not self.is_closed:
             self._track_response(b"")
         if self._is_close_pending():
             self.release_idle_server()  # after the next statement, the values would have to be saved again
-        if not self.client_parser.is_empty:
+        if not self.exchange.parser.is_empty:
             self._resume()
         if self._closes_after_save:
             self.close_unused_server()
@@ -1253,21 +1348,19 @@ class Session(FastPath):
     def _is_close_pending(self) -> bool:
         """Return whether the server connection has stayed open only for its sequence values, which are now saved."""
         server = self.server
-        if server is None or self.pool_handle is not None or self.sequences.has_unsaved:
+        if server is None or self.link.pool_handle is not None or self.sequences.has_unsaved:
             return False
         if server.is_outdated:
             return True
         # `close_unused_server` spares a client that has sent a statement meanwhile, but a held one cannot run here.
-        is_statement_held = server.on_hold and not self._is_unused
+        is_statement_held = server.on_hold and not self.fast_path.is_unused
         return self._closes_after_save and is_statement_held and not self.sequences.prefers_backend
 
     def _end_state_check(self) -> None:
         """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
-        if self.phase is Phase.CHECKING_AND_WAITING:
-            self._move_to(Phase.WAITING, self._wait_task)
-        elif self.phase is Phase.CHECKING:
-            self._move_to(Phase.TRACKING)
-        response, is_commit_unverified = self._state_check.end()
+        self.inspection = None
+        response = self.delivery.take(Withholding.STATE_CHECK)
+        is_commit_unverified = self._state_check.end()
         if is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
             before, ready, after = response.rpartition(m.ready_for_query(m.IDLE))
             response = self._insert_error(before, build_outcome_unknown_error(UNCONFIRMED_REASON), ready + after)
@@ -1283,19 +1376,19 @@ class Session(FastPath):
 
     def _confirm_routed_read(self, read: RoutedWork, output: bytes) -> bytes | Restart:
         """Withhold a standby's response until it is complete or large. If it has failed by then, use the primary."""
-        replies = self.replies
+        replies = self.exchange.replies
         read.sqlstate = read.sqlstate or replies.sqlstate
         if not read.is_withheld:
             return output
-        self.attempt.withhold(output)
-        if not replies.completed_count and len(self.attempt.withheld) <= _WITHHELD_READ_BYTES_MAX:
+        self.delivery.withhold(Withholding.ROUTED_READ, output)
+        if not replies.completed_count and len(self.delivery.peek(Withholding.ROUTED_READ)) <= _WITHHELD_READ_BYTES_MAX:
             return b""
         has_error = read.sqlstate not in ("", _CANCEL_ERROR.sqlstate)
         has_failed = has_error or read.has_changed_parameters(replies.reported_parameters)
         if has_failed and (restart := plan_fallback(self)) is not None:
             return restart
         read.is_withheld = False
-        output = self.attempt.take_withheld()
+        output = self.delivery.take(Withholding.ROUTED_READ)
         if has_error and replies.completed_count and self.timer.is_cancelled:  # the primary might have succeeded
             for kind, start, end in iter_messages(output):
                 if kind == m.ERROR:
@@ -1304,22 +1397,22 @@ class Session(FastPath):
 
     def _confirm_retried_read(self, output: bytes) -> bytes:
         """Replace any error with an unknown-outcome error: the first attempt may have written."""
-        earlier = self.attempt.earlier_loss
-        if earlier is None or not self.replies.error:
+        earlier = self.exchange.attempt.earlier_loss
+        if earlier is None or not self.exchange.replies.error:
             return output
-        before, _, after = output.rpartition(self.replies.error)
+        before, _, after = output.rpartition(self.exchange.replies.error)
         return self._insert_error(before, build_outcome_unknown_error(earlier.reason), after)
 
     # Deliver
 
     def _track_response(self, data: bytes) -> None:
-        replies = self.replies
+        replies = self.exchange.replies
         is_pending = replies.queue.head is not None
         self._admission_control.detect_deadlock(data)
         if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
             self._identify_pipelined_request()
         output = replies.feed(data)
-        if self.routed is None and (offset := self.sequences.find_lost_value(output)) is not None:
+        if self.link.routed is None and (offset := self.sequences.find_lost_value(output)) is not None:
             self._deliver(output[:offset])
             self.terminate(VALUE_LOST_ERROR)
             return
@@ -1331,9 +1424,9 @@ class Session(FastPath):
                 self._resend(confirmed)
                 return
             output = confirmed
-        elif self.attempt.is_read_only:
+        elif self.exchange.attempt.is_read_only:
             output = self._confirm_retried_read(output)
-        stall = self._stall  # a state check may take the place of its phase
+        stall = self._stall
         was_alone = self.phase is Phase.RUNNING_ALONE
         if was_alone and replies.completed_count:
             self._move_to(Phase.TRACKING)
@@ -1341,7 +1434,7 @@ class Session(FastPath):
         may_have_state = replies.became_idle and replies.abandon_reason is None and read is None
         is_deferred = may_have_state and self._begin_state_check(output)
         if not is_deferred:
-            self._confirmation.record_acknowledgment()
+            record_acknowledgment(self)
             self._deliver(output)
         if self.is_closed:
             return
@@ -1362,14 +1455,14 @@ class Session(FastPath):
     def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
         """Process the input that has waited for the response, or else describe new prepared statements."""
         if stall is not None:
-            is_copy_abandoned = self.response_queue.is_copying_in and stall.message == m.TERMINATE_MESSAGE
-            if self.response_queue.head is None or is_copy_abandoned:
+            is_copy_abandoned = self.exchange.queue.is_copying_in and stall.message == m.TERMINATE_MESSAGE
+            if self.exchange.queue.head is None or is_copy_abandoned:
                 self._end_stall(stall)
             return
         self._reset_placement()
         if was_alone and self.phase is not Phase.RUNNING_ALONE:
             self._resume()
-        elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
+        elif self.exchange.state.prepared_by_sql and self.exchange.queue.is_idle and self.is_unblocked():
             stall = self._preflight.record_sql_shapes()
             if stall is not None:
                 self._move_to(Phase.STALLED, stall)
@@ -1387,80 +1480,80 @@ class Session(FastPath):
             self.client.write(output)
 
     def _identify_pipelined_request(self) -> None:
-        if self._is_client_waiting() and (running := self.get_running_statement()) is not None:
+        if self.is_client_waiting() and (running := self.get_running_statement()) is not None:
             self.timer.request = m.query(running[0])
             self.timer.server = self.server
 
     def _record_response(self, output: bytes, *, is_pending: bool) -> None:
         """Record output that the client is about to receive."""
-        replies = self.replies
+        replies = self.exchange.replies
         if replies.completed_count:
-            self.attempt.end()
-        self.attempt.record_response(output)
-        if self._result_recorder is not None:
-            self._record_result(self._result_recorder, output)
-        if self.record is not None and replies.became_idle:
-            self.record.clear()
-        elif self.record is not None and output and is_pending:
-            self.record.add_response(output, self.sent_s, time.monotonic())
-        if self.requests.commit_flags:
+            self.exchange.attempt.end()
+        self.exchange.attempt.record_response(output)
+        if self.exchange.result_recorder is not None:
+            self._record_result(self.exchange.result_recorder, output)
+        if self.exchange.record is not None and replies.became_idle:
+            self.exchange.record.clear()
+        elif self.exchange.record is not None and output and is_pending:
+            self.exchange.record.add_response(output, self.exchange.sent_s, time.monotonic())
+        if self.exchange.requests.commit_flags:
             self.report_opt_out()
         if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
             self._mark_outdated()
-        self._confirmation.record_commit()
+        record_commit(self)
 
-    def _start_recording_result(self) -> ResultRecorder | None:
-        return self._get_stale_results().start_recording(self.fast_batch)
+    def start_recording_result(self) -> ResultRecorder | None:
+        return StaleResults(self).start_recording(self.exchange.fast_batch)
 
     def _record_result(self, recorder: ResultRecorder, output: bytes) -> None:
         if not recorder.add(output):
-            self._result_recorder = None
-        elif self.replies.became_idle:
-            self._result_recorder = None
+            self.exchange.result_recorder = None
+        elif self.exchange.replies.became_idle:
+            self.exchange.result_recorder = None
             if recorder.has_single_result():
                 recorder.finish()
 
     # Release of the connection
 
     def _release_after_response(self) -> None:
-        quarantine_permit = self._admission_control.quarantine_permit
-        if self.response_queue.is_between_statements:
+        quarantine_permit = self.permits.quarantine
+        if self.exchange.queue.is_between_statements:
             if quarantine_permit is not None and quarantine_permit.entry is not None and self._wait_task is None:
-                self.endpoint.quarantine.on_batch_end(quarantine_permit, failed=self.replies.has_failed)
-            if self.pool_handle is not None:
-                self.pool_handle.names.reconcile(self.state.prepared)
+                self.endpoint.quarantine.on_batch_end(quarantine_permit, failed=self.exchange.replies.has_failed)
+            if self.link.pool_handle is not None:
+                self.link.pool_handle.names.reconcile(self.exchange.state.prepared)
                 self.release_pooled_server()
-        if self.state.proxy_settings:
+        if self.exchange.state.proxy_settings:
             self.apply_route_setting()
 
     def _is_server_idle(self, server: ServerConnection) -> bool:
-        is_busy = self.phase in FAST_BATCH_PHASES or self._confirmation.withheld or self.inspection
-        return not is_busy and self.response_queue.is_idle and server.is_settled
+        is_busy = self.fast_path.has_batch or self.delivery.is_unconfirmed or self.inspection
+        return not is_busy and self.exchange.queue.is_idle and server.is_settled
 
     def release_pooled_server(self) -> None:
-        if self.routed is not None:
-            self._release_standby(self.routed)
+        if self.link.routed is not None:
+            self._release_standby(self.link.routed)
         elif (
             self.server is not None
-            and self.pool_handle is not None
+            and self.link.pool_handle is not None
             and self._is_server_idle(self.server)
-            and self.replies.is_between_messages
-            and self.pool_handle.may_release(self.state)
+            and self.exchange.replies.is_between_messages
+            and self.link.pool_handle.may_release(self.exchange.state)
         ):
             self._detach(DetachReason.RELEASED)
 
     def _release_standby(self, routed: RoutedWork) -> None:
         """Leave the standby if its work has ended, and terminate the session if it has left state there."""
-        if self.response_queue.status == m.IN_FAILED_TRANSACTION:
+        if self.exchange.queue.status == m.IN_FAILED_TRANSACTION:
             self._record_standby_failure(routed)
-        if self.phase in FAST_BATCH_PHASES or self.inspection or not self.response_queue.is_idle:
+        if self.fast_path.has_batch or self.inspection or not self.exchange.queue.is_idle:
             return
         if routed.text and self.read_router is not None:
             self.read_router.on_read_answered(routed)
         self._admission_control.record_routed_end()
         self._detach(DetachReason.RELEASED)
-        if self.state.pins:
-            self.terminate(build_standby_state_error(sorted(self.state.pins)))
+        if self.exchange.state.pins:
+            self.terminate(build_standby_state_error(sorted(self.exchange.state.pins)))
 
     def _record_standby_failure(self, routed: RoutedWork) -> None:
         assert self.read_router is not None
@@ -1472,49 +1565,55 @@ class Session(FastPath):
     def end_idle_batch(self) -> None:
         """Take the next step to end a batch that `has_only_prepared`, in which the server keeps a transaction open."""
         server = self.server
-        queue = self.response_queue
-        if server is None or not self.has_only_prepared or self.client_parser.inside_frame:
+        queue = self.exchange.queue
+        if server is None or not self.has_only_prepared or self.exchange.parser.inside_frame:
             return
         if queue.head is not None:  # after an error, a Sync would make the server run the rest of the batch
             server.write(m.message(m.FLUSH))
         elif not queue.is_skipping:
             sync, response = build_hidden_sync()
-            if self.pool_handle is not None:
-                settings_key = self.state.settings_key
-                self.pool_handle.names.translate(m.SYNC, response, sync, server.backend_state, queue, settings_key)
+            if self.link.pool_handle is not None:
+                settings_key = self.exchange.state.settings_key
+                self.link.pool_handle.names.translate(m.SYNC, response, sync, server.backend_state, queue, settings_key)
             self._forget_idle_batch()
-            self.sent_s = time.monotonic()
+            self.exchange.sent_s = time.monotonic()
             self._move_to(Phase.STALLED, StalledMessage(b"", was_in_batch=False))
             server.write(register_injected(queue, [(sync, response)]))
-        elif not (self.state.pins or server.has_unverified_state or self.activity.texts):
+        elif not (self.exchange.state.pins or server.has_unverified_state or self.link.activity.texts):
             self._forget_idle_batch()
             self._abort_transaction(m.IDLE)
-            self.replace_prepared(self.state.prepared, self.state.shapes)
-            self._move_to(Phase.DISCARDING, RejectedBatch(_FAILED_BATCH_ERROR, m.IDLE, self.requests.texts, {}))
+            self.links.replace_prepared(self.exchange.state.prepared, self.exchange.state.shapes)
+            self._move_to(
+                Phase.DISCARDING, RejectedBatch(_FAILED_BATCH_ERROR, m.IDLE, self.exchange.requests.texts, {})
+            )
 
     def _forget_idle_batch(self) -> None:
-        self._release_query_permits()
-        self.endpoint.admission.release_unused(self.permit)
+        self.permits.release(WorkEnd.ABANDONED)
+        self.exchange.result_recorder = None
         self._forget_exchange()
-        self.attempt.end()
+        self.exchange.attempt.end()
 
     def prepare_move(self) -> bool:
         """Take the next step before a planned loss of the server, and return whether nothing remains in progress."""
-        if self.phase in FAST_BATCH_PHASES and self.server is not None:
-            return self.routed is not None
+        if self.fast_path.has_batch and self.server is not None:
+            return self.link.routed is not None
         self.end_idle_batch()
         if self.has_open_transaction():
             return False
         server = self.server
-        if server is None or self.routed or not self.sequences.has_unsaved or list_fatal_pins(self):
+        if server is None or self.link.routed or not self.sequences.has_unsaved or list_fatal_pins(self):
             return True
-        self.fall_back()
-        is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
-        is_blocked = is_partial or self.is_client_backlogged or self.response_queue.has_ignored_syncs
+        return self._save_sequence_values(server)
+
+    @_outside_event
+    def _save_sequence_values(self, server: ServerConnection) -> bool:
+        """Begin to read the values if that is possible now; return True if it never will be."""
+        is_partial = self.exchange.parser.inside_frame or not self.exchange.replies.is_between_messages
+        is_blocked = is_partial or self.links.is_client_backlogged or self.exchange.queue.has_ignored_syncs
         if is_blocked or self.phase not in (Phase.TRACKING, Phase.WAITING):
             return True  # no query can be inserted, so the values will count as unknown
         if self._is_server_idle(server):
-            self._enter_check(Inspection(self.sequences.save(), server.write))
+            self.inspection = Inspection(self.sequences.save(), server.write)
         return False
 
     def release_idle_server(self) -> bool:
@@ -1529,19 +1628,19 @@ class Session(FastPath):
             return True
         if not self._is_server_idle(self.server):
             return False
-        if not (self.state.pins or self.replies.inside_frame):
+        if not (self.exchange.state.pins or self.exchange.replies.inside_frame):
             self._detach(DetachReason.REPLACED)
             self.sequences.on_backend_closed()
         return True
 
     def mark_unused(self) -> None:
         """Start observing whether the client uses its server connection."""
-        self._is_unused = self.server is not None
+        self.fast_path.is_unused = self.server is not None
 
     def close_unused_server(self) -> None:
         """Close an idle server connection if the client has sent nothing since `mark_unused`."""
         self._closes_after_save = False
-        if self.server is None or not self._is_unused:
+        if self.server is None or not self.fast_path.is_unused:
             return
         if not self.prepare_move():
             self._closes_after_save = self.inspection is not None
@@ -1549,30 +1648,26 @@ class Session(FastPath):
             self._close_idle_server()
             self.endpoint.counters.idle_servers_closed += self.server is None
 
-    def _release_query_permits(self) -> None:
-        self._admission_control.release_query_permits()
-
     def _forget_exchange(self) -> None:
         self._commit_tracking = None
-        self._result_recorder = None
-        self._confirmation.reset()
+        self.delivery.forget_connection()
 
     # Restart
 
     def _resend(self, restart: Restart) -> None:
         """Repeat work on the next connection, through all stages. The session has left the previous one."""
-        self.attempt.restart(restart.preamble, restart.earlier_loss)
+        self.exchange.attempt.restart(restart.preamble, restart.earlier_loss)
         if restart.preamble:
-            self.activity.clear()
+            self.link.activity.clear()
             for sql in restart.preamble:
-                self.activity.add(sql)
+                self.link.activity.add(sql)
         if restart.batch:
             self.timer.server = None
-            self.client_parser.push_back(restart.batch)
-        if restart.batch and self.record is not None:
-            self.record.clear()
+            self.exchange.parser.push_back(restart.batch)
+        if restart.batch and self.exchange.record is not None:
+            self.exchange.record.clear()
         if restart.check is not None:
-            self.attempt.require_check(restart.check)
+            self.exchange.attempt.require_check(restart.check)
             # In a task, so that other connections to the same server are known to be lost by then.
             self._start_wait(Wait(partial(acquire_for_retry, self, restart.batch, self._acquire_server)))
         self._resume()
@@ -1601,19 +1696,19 @@ class Session(FastPath):
         must_fail = cancellation.is_deadlock and cancellation.is_confirmed and bool(restart.batch)
         if must_fail or action is Action.RESEND:
             self._detach(DetachReason.ABANDONED)
-            self.activity.clear()
+            self.link.activity.clear()
             self.rejection = DEADLOCK_ERROR if must_fail else None
             self._resend(restart)
             return
-        server.pause_reading(self.is_client_backlogged)
-        self._process_server_data(bytes(cancellation.data))
+        server.pause_reading(self.links.is_client_backlogged)
+        self.process_server_data(self.delivery.take(Withholding.CANCELLATION))
         self._resume()
 
     # Loss of the server
 
+    @_outside_event
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         if server is self.server:
-            self.fall_back()
             if self._routed_read is None:  # the proxy also abandons the reads of a standby that only lags
                 self.endpoint.report_outcome(server.target, ProxyContactResult.RESET)
             self._handle_server_loss(reason)
@@ -1628,10 +1723,10 @@ class Session(FastPath):
             self._detach(DetachReason.ABANDONED)
             self.terminate(server_error)
             return
-        if self.has_only_prepared and self.response_queue.head is None and not self.response_queue.is_skipping:
-            self.replies.reset(m.IDLE)  # the statements are prepared again, like those of any idle session
-            self.attempt.end()
-            self._reconcile_names()
+        if self.has_only_prepared and self.exchange.queue.head is None and not self.exchange.queue.is_skipping:
+            self.exchange.replies.reset(m.IDLE)  # the statements are prepared again, like those of any idle session
+            self.exchange.attempt.end()
+            self.links.reconcile_names()
         if self._stall is not None:
             self._preflight.abandon_stall(self._stall)
             self._move_to(Phase.TRACKING)
@@ -1640,13 +1735,13 @@ class Session(FastPath):
         self._end_state_check()
         self.endpoint.record_lost_statement(server, self.permit)
         self.endpoint.counters.servers_lost += 1
-        if self.routed is not None:
-            self._record_standby_failure(self.routed)
+        if self.link.routed is not None:
+            self._record_standby_failure(self.link.routed)
         interruption = describe_loss(self, server, reason, server_error, commit_unconfirmed=commit_unconfirmed)
-        self.activity.clear()
+        self.link.activity.clear()
         if interruption.has_lost_work:  # the waiting message passes through the stages again
             # The cancellation may already have failed the block, which the client learns only from this error.
-            has_failed = self.response_queue.status == m.IN_FAILED_TRANSACTION and not interruption.loss.responses
+            has_failed = self.exchange.queue.status == m.IN_FAILED_TRANSACTION and not interruption.loss.responses
             if not (has_failed and self.rejection is _CANCEL_ERROR):
                 self.rejection = None
             self._cancel_wait()
@@ -1654,8 +1749,7 @@ class Session(FastPath):
         self._detach(DetachReason.LOST if self._wait_task is None else DetachReason.REPLACED, interruption.loss.status)
         if self.is_closed or (self._replay is not None and self._replay.interrupt()):
             return
-        if self.record is not None:
-            self.record.clear()
+        self.exchange.clear_record()
         if self.phase is Phase.DISCARDING:
             interruption.cancel()
         self._recovery = LossRecovery(self, interruption)
@@ -1679,7 +1773,7 @@ class Session(FastPath):
             case Restart():
                 self._resend(result)
             case Replayed():
-                self.client_parser.append(result.unsent)
+                self.exchange.parser.append(result.unsent)
                 asyncio.get_running_loop().call_soon(self._resume)  # a response may be half processed
             case DeferredLoss():
                 self._unreported_loss = result.reason
@@ -1726,7 +1820,7 @@ class Session(FastPath):
 
     def resume_input(self, server: ServerConnection | None = None, data: bytes = b"") -> asyncio.Task[None] | None:
         """Attach ``server``, and process the buffered input and ``data``; return the task for which they then wait."""
-        self.client_parser.append(data)
+        self.exchange.parser.append(data)
         if server is not None:
             self._continue_on(server)
         self._resume()
@@ -1737,10 +1831,12 @@ class Session(FastPath):
         self._cancel_wait()
         self._detach(DetachReason.ABANDONED, status)
         self._abort_transaction(status)
-        if self.phase in (Phase.STALLED, Phase.CHECKING):
+        if self.phase is Phase.STALLED:
             self._move_to(Phase.TRACKING)
+        self.inspection = None
+        self.delivery.take(Withholding.STATE_CHECK)
         self._preflight = Preflight(self)
         self._state_check.end()
         self.rejection = None
-        self.attempt.end()
-        self.replace_prepared(prepared, shapes)
+        self.exchange.attempt.end()
+        self.links.replace_prepared(prepared, shapes)

@@ -47,20 +47,26 @@ class StaleResults:
         """Do the same for the messages that an idle session sends on the general path, such as after a wait."""
         session = self._session
         batch = FastBatch()
-        if session.state.pins or not batch.try_begin(data, session.requests.texts):
+        if session.exchange.state.pins or not batch.try_begin(data, session.exchange.requests.texts):
             return None
         return self.start_recording(batch)
 
     def _build_cache_key(self, batch: FastBatch) -> tuple[Hashable, ...] | None:
         session = self._session
-        query_key = build_cache_key(batch, session.state.prepared)
-        shape = session.state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
-        return None if query_key is None else (session.pool_key, session.state.settings_key, query_key, shape)
+        query_key = build_cache_key(batch, session.exchange.state.prepared)
+        shape = session.exchange.state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
+        return (
+            None
+            if query_key is None
+            else (session.links.pool_key, session.exchange.state.settings_key, query_key, shape)
+        )
 
     def is_needed(self) -> bool:
         """Return whether the session is idle and no server is reachable."""
         session = self._session
-        is_quiet = session.is_unblocked() and session.client_parser.is_empty and session.replies.is_between_messages
+        is_quiet = (
+            session.is_unblocked() and session.exchange.parser.is_empty and session.exchange.replies.is_between_messages
+        )
         return is_quiet and not session.permit.is_admitted and session.endpoint.is_unreachable()
 
     @staticmethod
@@ -70,14 +76,16 @@ class StaleResults:
     def find(self, data: bytes) -> StaleResult | None:
         """Return the cached result for the batch in ``data``, if the session may receive it."""
         session = self._session
-        state = session.state
-        response_queue = session.response_queue
+        state = session.exchange.state
+        response_queue = session.exchange.queue
         batch = FastBatch()
         if state.pins or response_queue.status != m.IDLE or not response_queue.is_between_statements:
             return None
         if get_wait_for_token(state.proxy_settings, session.login.parameters) is not None:
             return None  # a cached result may be older than the token
-        if not batch.try_begin(data, session.requests.texts) or (batch.parse_end and session.server is not None):
+        if not batch.try_begin(data, session.exchange.requests.texts) or (
+            batch.parse_end and session.server is not None
+        ):
             return None  # the attached server would lack the unnamed statement
         max_age_s = session.endpoint.stale_cache.get_max_age_s(batch.text)
         cache_key = self._build_cache_key(batch)

@@ -8,13 +8,13 @@ from holdfast.proxy.session.session import Session
 
 def copy_session_state(source: Session, target: Session) -> None:
     """Copy the settings and prepared statements of a session that is between transactions into a new one."""
-    state = target.state
-    state.settings.update(source.state.settings)
+    state = target.exchange.state
+    state.settings.update(source.exchange.state.settings)
     for sql in state.settings.values():
-        target.requests.add_commit_flags(scan_settings(sql.encode("latin-1")))
-    state.copy_proxy_settings(source.state)
-    target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
-    state.mark_outdated(source.state.outdated)
-    state.copy_pins(source.state)
-    if target.pool_handle is None:
+        target.exchange.requests.add_commit_flags(scan_settings(sql.encode("latin-1")))
+    state.copy_proxy_settings(source.exchange.state)
+    target.links.replace_prepared(dict(source.exchange.state.prepared), dict(source.exchange.state.shapes))
+    state.mark_outdated(source.exchange.state.outdated)
+    state.copy_pins(source.exchange.state)
+    if target.link.pool_handle is None:
         target.sequences.mark_lost()  # the other cluster has other OIDs

@@ -105,7 +105,7 @@ class StatementObserver(RequestObserver):
 
 def find_text(timer: RequestTimer) -> bytes:
     """Return the request's first statement, apart from a BEGIN that a driver has sent with it."""
-    texts = list_upcoming(timer.request, 0, timer.session.requests.texts, one_batch=True)
+    texts = list_upcoming(timer.request, 0, timer.session.exchange.requests.texts, one_batch=True)
     if not texts and timer.request[:1] == bytes((m.PARSE,)):  # the statement is only being prepared
         texts = timer.request[HEADER_BYTES:].split(b"\0", 2)[1:2]
     return next(filterfalse(is_lone_begin, texts), texts[0] if texts else b"")

@@ -19,11 +19,11 @@ def has_survivable_errors(session: SessionView) -> bool:
     Boolean counts as off.
     """
     login = session.login
-    value = get_proxy_setting(session.state.proxy_settings, SURVIVABLE_ERRORS)
+    value = get_proxy_setting(session.exchange.state.proxy_settings, SURVIVABLE_ERRORS)
     if not value:
         value = get_startup_setting(login.parameters, SURVIVABLE_ERRORS)
     if not value:
         return session.endpoint.routing.policy.allows_survivable_errors(login.user, login.database)
-    if value == f"pid:{session.replies.process_id}":
+    if value == f"pid:{session.exchange.replies.process_id}":
         return True
     return parse_boolean(value) is True

@@ -31,6 +31,7 @@ from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
+from holdfast.proxy.session.permits import WorkEnd
 from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.restart import is_declared_safe, list_batch_statements, plan_move, plan_requeue
 from holdfast.proxy.session.view import SessionView
@@ -63,7 +64,7 @@ class ThrottleCancellation:
 
     def __init__(self, *, is_deadlock: bool) -> None:
         self.is_deadlock = is_deadlock
-        self.data = bytearray()
+        self._received_bytes = 0
         self.is_signalled = False
         self.is_confirmed: bool | None = None
         """True if the statement has ended with the cancellation; None while it is running."""
@@ -73,7 +74,7 @@ class ThrottleCancellation:
         self.is_signalled = True
 
     def feed(self, data: bytes) -> None:
-        self.data += data
+        self._received_bytes += len(data)
         try:
             buffer, frames = self._decoder.feed(data)
             for kind, start, end in frames:
@@ -82,7 +83,7 @@ class ThrottleCancellation:
                     self.is_confirmed = report is not None and report.sqlstate == _QUERY_CANCELED
         except ProtocolViolationError:
             self.is_confirmed = False
-        if self.is_confirmed is None and len(self.data) > _WITHHELD_BYTES_MAX:
+        if self.is_confirmed is None and self._received_bytes > _WITHHELD_BYTES_MAX:
             self.is_confirmed = False
 
 
@@ -91,7 +92,7 @@ class ThrottleHost(SessionView, Protocol):
 
     def set_throttled(self, is_throttled: bool) -> None: ...
 
-    def fall_back(self) -> None: ...
+    def track_messages(self) -> None: ...
 
     def begin_cancellation(self, cancellation: ThrottleCancellation) -> Callable[[bool], None]: ...
 
@@ -121,16 +122,16 @@ class SessionThrottling:
     def decide(self, request: Request) -> Decision:
         """Make a batch wait for its query's limit, if possible without a permit and a pooled connection."""
         session = self._session
-        queue = session.response_queue
+        queue = session.exchange.queue
         session.set_throttled(self.throttle_permit.limit is not None)  # a class comment replaces the permit
         is_new_batch = queue.is_between_statements and queue.status != m.IN_FAILED_TRANSACTION
         is_due = is_new_batch and self._waiter is None and session.endpoint.throttle.may_delay_any
         if is_due and not self._restricts_write(request):
-            self._request(list_upcoming(request.buffer, request.start, session.requests.texts))
+            self._request(list_upcoming(request.buffer, request.start, session.exchange.requests.texts))
         if self._waiter is None:
             return None
         if self._plan_move() is not None:
-            session.endpoint.admission.defer(session.permit)
+            session.permits.release(WorkEnd.DEFERRED)
         return Wait(self._wait, releases_server=not self._is_in_burst)
 
     def must_wait_to_route(self, sql: bytes) -> bool:
@@ -183,7 +184,7 @@ class SessionThrottling:
 
     def _plan_move(self) -> Restart | None:
         """Return the way to wait without a connection. A routed transaction would not return to its standby."""
-        return None if self._is_in_burst or self._session.routed is not None else plan_move(self._session)
+        return None if self._is_in_burst or self._session.link.routed is not None else plan_move(self._session)
 
     def _restricts_write(self, request: Request) -> bool:
         """Prepare the rejection or the delay of a batch that adds data, if the primary's agent asks for it.
@@ -193,10 +194,10 @@ class SessionThrottling:
         """
         session = self._session
         restriction = session.endpoint.throttle.write_restriction
-        if restriction is None or session.routed is not None:
+        if restriction is None or session.link.routed is not None:
             self._write_s = 0.0
             return False
-        texts = list_upcoming(request.buffer, request.start, session.requests.texts, one_batch=True)
+        texts = list_upcoming(request.buffer, request.start, session.exchange.requests.texts, one_batch=True)
         if not any(map(adds_data, texts)):
             return False
         loop = asyncio.get_running_loop()
@@ -217,22 +218,22 @@ class SessionThrottling:
     def _may_block_others(self) -> bool:
         """Return whether the session may hold locks beyond those of a read, or cannot give up a pooled connection."""
         session = self._session
-        if PinReason.ADVISORY_LOCK in session.state.pins:
+        if PinReason.ADVISORY_LOCK in session.exchange.state.pins:
             return True
-        if session.response_queue.status == m.IDLE or self._plan_move() is not None:
+        if session.exchange.queue.status == m.IDLE or self._plan_move() is not None:
             return False
-        may_have_written = session.response_queue.writes != Writes.NONE
-        return may_have_written or session.pool_handle is not None
+        may_have_written = session.exchange.queue.writes != Writes.NONE
+        return may_have_written or session.link.pool_handle is not None
 
     async def _wait(self) -> Reject | Restart | None:
         """Wait until the statement may run. A `Restart` gives up the connection, and the wait then begins again."""
         session = self._session
         waiter = self._waiter
         assert waiter is not None
-        if session.server is not None and session.response_queue.status == m.IN_TRANSACTION:
+        if session.server is not None and session.exchange.queue.status == m.IN_TRANSACTION:
             # Any message stops idle_in_transaction_session_timeout, as the statement itself would have.
             session.server.write(_FLUSH)
-            if session.pool_handle is None:
+            if session.link.pool_handle is None:
                 await asyncio.wait((waiter,), timeout=ProxyTimeouts.throttled_idle_timeout_ms / 1000)
             if not waiter.done() and (move := self._plan_move()) is not None:
                 return move
@@ -259,7 +260,7 @@ class SessionThrottling:
         self.throttle_permit.is_preferred = False
         self._session.set_throttled(True)
         self._is_query_running = True
-        self._session.fall_back()  # only the general path releases the permit
+        self._session.track_messages()  # only the general path releases the permit
 
     def on_batch_end(self, *, is_idle: bool, is_last: bool) -> None:
         """Release the permit after the throttled query, or at the end of a transaction that never reached it.
@@ -269,13 +270,13 @@ class SessionThrottling:
         session = self._session
         limit = self.throttle_permit.limit
         if self._is_writing:
-            self._write_s += time.monotonic() - session.sent_s
+            self._write_s += time.monotonic() - session.exchange.sent_s
         self._is_writing = False
         self._is_delayed &= not is_idle
         self._has_joined_burst = False
         if limit is not None and is_last and self._waiter is None and (self._is_query_running or is_idle):
             throttle = session.endpoint.throttle
-            duration_ms = (time.monotonic() - session.sent_s) * 1000 if self._is_query_running else 0.0
+            duration_ms = (time.monotonic() - session.exchange.sent_s) * 1000 if self._is_query_running else 0.0
             server_name = PRIMARY if session.server is None else get_server_name(session.server)
             if self.usage.running_hash >= 0:  # otherwise the batch has only prepared the statement
                 throttle.complete(self, session.permit, server_name, duration_ms)
@@ -304,14 +305,14 @@ class SessionThrottling:
     def find_interruptible(self) -> ServerConnection | None:
         """Return the connection if it runs a transaction's first statement, which reads or deadlocks."""
         session = self._session
-        queue = session.response_queue
-        if self.throttle_permit.limit is None or queue.head is None or session.routed is not None:
+        queue = session.exchange.queue
+        if self.throttle_permit.limit is None or queue.head is None or session.link.routed is not None:
             return None
-        if not (session.is_unblocked() and session.replies.is_between_messages):
+        if not (session.is_unblocked() and session.exchange.replies.is_between_messages):
             return None
         if self.keeps_deadlocking:  # it fails, and is not sent again
             is_single = len(list_batch_statements(session) or ()) == 1
-            return session.server if is_single and queue.status == m.IDLE and not session.state.pins else None
+            return session.server if is_single and queue.status == m.IDLE and not session.exchange.state.pins else None
         action, _ = plan_requeue(session, is_canceled=False)
         return session.server if action is Action.CANCEL else None
 
@@ -319,7 +320,7 @@ class SessionThrottling:
         session = self._session
         if self.keeps_deadlocking or is_declared_safe(session):
             return CodeSummary()
-        return summarize_batch(session.attempt.sent or b"", session.state.prepared)
+        return summarize_batch(session.exchange.attempt.sent or b"", session.exchange.state.prepared)
 
     def interrupt(self) -> Callable[[bool], None]:
         return self._session.begin_cancellation(ThrottleCancellation(is_deadlock=self.keeps_deadlocking))

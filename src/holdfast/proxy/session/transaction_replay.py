@@ -50,7 +50,7 @@ class TransactionReplay:
         """The client's input that the lost server never received."""
         self.unsent = plan.unanswered + plan.remainder
         """Recorded requests that the session has not been given again."""
-        self.prepared_at_loss = dict(session.state.prepared), dict(session.state.shapes)
+        self.prepared_at_loss = dict(session.exchange.state.prepared), dict(session.exchange.state.shapes)
         self.failure: ReplayResult | IneligibleReason | None = None
         self._session = session
         self._on_end = on_end

@@ -1,0 +1,66 @@
+"""The record of the messages between a session's client and its server. It performs no I/O, and is compiled."""
+
+from __future__ import annotations
+
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.request import STREAMED_CLIENT_MESSAGES
+from holdfast.proxy.protocol.requests import RequestTracker
+from holdfast.proxy.protocol.response_queue import ResponseQueue
+from holdfast.proxy.protocol.responses import ResponseTracker
+from holdfast.proxy.protocol.session_state import SessionState
+from holdfast.proxy.protocol.transaction_record import TransactionRecord
+from holdfast.proxy.reads.stale_cache import ResultRecorder
+from holdfast.proxy.session.attempt import Attempt
+
+_IDLE = m.IDLE  # a C variable when compiled
+
+
+class Exchange:
+    """The parser, the trackers and the current attempt of one session. Times are monotonic."""
+
+    __slots__ = (
+        *("attempt", "fast_batch", "is_forwarding", "parser", "record", "replies", "requests", "result_recorder"),
+        *("sent_s", "state", "statement_started_ms"),
+    )
+
+    def __init__(self) -> None:
+        self.parser = FrameDecoder(STREAMED_CLIENT_MESSAGES)
+        """The client's input that has not been sent yet."""
+        self.is_forwarding = False
+        """True if the rest of a partly received message goes to the server."""
+        self.requests = RequestTracker()
+        self.state = SessionState()
+        self.replies = ResponseTracker(self.requests, self.state, None)
+        self.fast_batch = FastBatch()
+        """The batch of `FastPath`, of which the trackers know nothing. It has no ``data`` if there is none."""
+        self.attempt = Attempt()
+        self.record: TransactionRecord | None = None
+        """The open transaction, if the policy enables replay for the session."""
+        self.result_recorder: ResultRecorder | None = None
+        self.statement_started_ms = 0.0
+        """The start of the last statement inside a transaction."""
+        self.sent_s = 0.0
+        """The time of the last request to a server with no pending response."""
+
+    @property
+    def queue(self) -> ResponseQueue:
+        return self.replies.queue
+
+    def record_for_replay(self, data: bytes) -> None:
+        """Add client messages that are being forwarded to the record, if there is one."""
+        is_first = self.record is not None and self.record.add_request(data, self.replies.queue.status == _IDLE)
+        if is_first and self.state.previous_prepared:
+            self.state.previous_prepared.clear()
+
+    def clear_record(self) -> None:
+        if self.record is not None:
+            self.record.clear()
+
+    def forget_connection(self) -> None:
+        """Discard what applies only to the server connection that the session is leaving, except pending responses."""
+        self.is_forwarding = False
+        self.result_recorder = None
+        self.requests.clear_portals()
+        self.attempt.rule_out_resend()

@@ -1,0 +1,312 @@
+"""The server connections of a session. This module alone attaches and detaches them, and is compiled.
+
+A connection is dedicated to the session, belongs to a transaction pool, or is one of a standby's shared connections
+(`RoutedWork`). While a session uses a standby, its dedicated connection is *parked*: it stays open, and
+`Endpoint.resume` brings it up to date when it is needed again.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from functools import partial
+
+from holdfast.core.model.role_version import RoleVersion
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.errors import build_replaced_role_error
+from holdfast.proxy.net.reactor import DataHandler
+from holdfast.proxy.pool.catalog import CatalogCache
+from holdfast.proxy.pool.handle import PoolHandle
+from holdfast.proxy.pool.registry import make_pool_key
+from holdfast.proxy.pool.reuse import ReuseCandidate
+from holdfast.proxy.pool.rollback import roll_back_and_release
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerRefusedError
+from holdfast.proxy.protocol.activity import UnverifiedStatements
+from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.state_base import EMPTY_SET
+from holdfast.proxy.reads.standbys import RoutedWork
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.permits import SINGLE_USE_VERSION, Permits, WorkEnd
+
+
+class DetachReason(Enum):
+    """The reason why a session gives up its server connection."""
+
+    RELEASED = auto()
+    """It is not needed for now. It is reused if that is safe, after an open transaction has been rolled back."""
+    REPLACED = auto()
+    """It is intact, but must be closed."""
+    ABANDONED = auto()
+    """The work on it is given up, together with the permits."""
+    LOST = auto()
+    """Likewise, because the connection or its server has failed."""
+    SESSION_ENDED = auto()
+    """A running statement keeps the connection and the permits, as it would keep running on a direct connection."""
+
+
+class ServerLink:
+    """The use of the port's own server, or of a standby for ``routed`` work."""
+
+    __slots__ = ("activity", "catalog", "pool_handle", "routed", "server")
+
+    def __init__(self, pool_handle: PoolHandle | None, catalog: CatalogCache, routed: RoutedWork | None) -> None:
+        self.server: ServerConnection | None = None
+        self.pool_handle = pool_handle
+        """Set with transaction pooling, and on a standby's shared connection."""
+        self.catalog = catalog
+        self.activity = UnverifiedStatements(catalog)
+        self.routed = routed
+
+
+class ServerLinks:
+    """The link to the port's own server, and the link that the session uses now."""
+
+    __slots__ = (
+        *("_exchange", "_permits", "_standby_handle", "current", "endpoint", "is_client_backlogged", "login", "parked"),
+        *("pool_key", "primary", "reuse_candidate"),
+    )
+
+    def __init__(
+        self, endpoint: Endpoint, login: StartupMessage, role: RoleVersion, exchange: Exchange, permits: Permits
+    ) -> None:
+        self.endpoint = endpoint
+        self.login = login
+        self._exchange = exchange
+        self._permits = permits
+        self.pool_key = make_pool_key(login, role)
+        """The key of all connections and results that the session shares with others."""
+        pool_handle = endpoint.create_pool_handle(login, self.pool_key, permits.admission.traffic_class)
+        exchange.replies.set_names(None if pool_handle is None else pool_handle.names)
+        self.primary = ServerLink(pool_handle, endpoint.databases.get_catalog(login.database, endpoint.kind), None)
+        self.current = self.primary
+        self.parked: ServerConnection | None = None
+        self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
+        self.reuse_candidate: ReuseCandidate | None = None
+        self.is_client_backlogged = False
+
+    def renew_permit(self, requested_class: str = "") -> None:
+        """Call `Permits.renew`, and follow the traffic class to its pool."""
+        self._permits.renew(self.login, requested_class)
+        self._switch_to_class_pool()
+
+    def accept_role(self, version: RoleVersion) -> None:
+        """Share connections and results under ``version``. Raises `ServerRefusedError` if it is another role's."""
+        own = self.pool_key.role
+        if own.is_other_role(version):
+            raise ServerRefusedError(build_replaced_role_error(self.login.user))
+        if version == own or not version.role_id or (own.is_complete and not version.is_complete):
+            return
+        self.pool_key = make_pool_key(self.login, version)
+        self.endpoint.role_versions.record(self.login, version)
+        pool_handle = self.primary.pool_handle
+        if pool_handle is not None:
+            pool_handle.pool = self.endpoint.pools.get(self.pool_key, pool_handle.pool.traffic_class)
+
+    def _switch_to_class_pool(self) -> None:
+        """Take the next pooled connection from the pool of the permit's traffic class."""
+        pool_handle = self.current.pool_handle
+        if pool_handle is None or pool_handle.pool.traffic_class == self._permits.admission.traffic_class:
+            return
+        if self.current.server is None:
+            pool_handle.pool = self.endpoint.pools.get(pool_handle.pool.key, self._permits.admission.traffic_class)
+        else:  # the connection must return to its own pool first; the fast path checks only the version
+            self._permits.version = SINGLE_USE_VERSION
+
+    def attach(
+        self, server: ServerConnection, routed: RoutedWork | None, session: ServerHandler, handler: DataHandler
+    ) -> dict[str, str]:
+        """Continue on ``server``, which has the session's state; return the parameters to report to the client."""
+        if routed is None:
+            self._standby_handle = None
+        else:
+            self._enter_standby(routed)
+        link = self.current
+        changed = self._exchange.replies.attach(server.status, server.parameters, server.backend_state)
+        if routed is not None:
+            routed.reported_parameters = self._exchange.replies.reported_parameters
+        link.server = server
+        self._exchange.attempt.on_attached()
+        server.attach_handler(session, handler)
+        if link.pool_handle is not None:
+            link.pool_handle.on_attached(self._exchange.state, server)
+        if self.is_client_backlogged:
+            server.pause_reading(True)
+        return changed
+
+    def attach_fast(
+        self, pool_handle: PoolHandle, server: ServerConnection, session: ServerHandler, handler: DataHandler
+    ) -> None:
+        """Do the work of `attach` for a pooled connection that `ResponseTracker.try_attach_fast` has accepted."""
+        pool_handle.names.on_attach()
+        self._exchange.state.has_reset_application_name = False  # as in `PoolHandle.on_attached`
+        server.on_hold = False
+        self.current.server = server
+        server.attach_handler(session, handler)
+
+    def detach_fast(self) -> None:
+        """Do the work of `detach` for an idle pooled connection, which the caller passes on."""
+        self.current.server = None
+
+    def detach(self, reason: DetachReason, status: int | None = None) -> None:
+        """Give up the server connection, if any. ``status`` is the transaction status afterwards, if that changes."""
+        server = self.current.server
+        queue = self._exchange.replies.queue
+        pool_handle = self.current.pool_handle
+        routed = self.current.routed
+        has_partial_message = self._exchange.is_forwarding and self._exchange.parser.inside_frame
+        is_between_messages = self._exchange.replies.is_between_messages
+        is_reusable = reason is DetachReason.RELEASED and not has_partial_message and self._is_reusable()
+        self.current.server = None
+        self._exchange.forget_connection()
+        if routed is not None:
+            self._leave_standby(routed)
+        if reason is not DetachReason.SESSION_ENDED:  # the pending responses identify an orphaned statement
+            self._exchange.replies.reset(queue.status if status is None else status)
+        elif (parked := self.take_parked()) is not None:
+            parked.close()
+        if server is not None and is_reusable:
+            self._release(server, queue.status, pool_handle, routed)
+        elif server is not None:
+            is_intact = not has_partial_message and reason not in (DetachReason.LOST, DetachReason.ABANDONED)
+            if not is_intact:
+                server.drop()
+            elif (
+                reason is DetachReason.SESSION_ENDED and self._permits.admission.is_admitted and queue.head is not None
+            ):
+                self._orphan(server, is_between_messages)
+                return
+            else:
+                server.close()
+        if reason is DetachReason.LOST:
+            self._permits.release(WorkEnd.LOST)
+        elif reason in (DetachReason.ABANDONED, DetachReason.SESSION_ENDED):
+            self._permits.release(WorkEnd.ABANDONED)
+        self._switch_to_class_pool()
+
+    def allow_reuse(self, candidate: ReuseCandidate, server: ServerConnection) -> None:
+        """Record the client's input, so that ``server`` may serve another client after this session."""
+        candidate.record_login(server)
+        self.reuse_candidate = candidate
+
+    def offer_for_reuse(self) -> None:
+        """Give up the connection of a client that is logging out, if it is idle and may serve another one."""
+        server = self.current.server
+        candidate = self.reuse_candidate
+        self.reuse_candidate = None
+        if server is None or candidate is None or self.is_client_backlogged or server.parked_statements is not None:
+            return
+        if self._exchange.replies.queue.is_idle and self._is_reusable():
+            self.current.server = None
+            self.endpoint.pools.reuse.offer(candidate, server)
+
+    def _is_reusable(self) -> bool:
+        """Return whether the state of the connection is known, and nothing is in transit in either direction."""
+        server = self.current.server
+        queue = self._exchange.replies.queue
+        if server is None or not server.is_settled or server.has_unconfirmed_cancel:
+            return False
+        if not queue.is_between_statements or queue.has_ignored_syncs or not self._exchange.replies.is_between_messages:
+            return False
+        if self.current.routed is not None and self.current.routed.has_changed_parameters(
+            self._exchange.replies.reported_parameters
+        ):
+            return False
+        if self.may_have_unverified_state():
+            return False
+        return self.current.pool_handle is None or self.current.pool_handle.may_release(self._exchange.state)
+
+    def may_have_unverified_state(self) -> bool:
+        """Return whether the open transaction may have created state, such as a lock, that a rollback would keep."""
+        return self._exchange.replies.queue.status != m.IDLE and bool(
+            self.current.activity.summarize().rate(self.current.catalog.hazards)
+        )
+
+    def _release(
+        self, server: ServerConnection, status: int, pool_handle: PoolHandle | None, routed: RoutedWork | None
+    ) -> None:
+        """Park a dedicated connection, or return a shared one, whose transaction has ``status``, to its pool."""
+        server.status = status
+        if self.is_client_backlogged:
+            server.pause_reading(False)
+        if pool_handle is None:
+            self.parked = server
+            self.endpoint.replicas.park(server, self._exchange.state)
+            return
+        pool = pool_handle.pool if routed is None else routed.pool
+        pool_handle.record_release(self._exchange.state, server)
+        if status == m.IDLE:
+            pool.put(server)
+        else:
+            roll_back_and_release(server, pool)
+
+    def _orphan(self, server: ServerConnection, is_between_messages: bool) -> None:
+        if self._exchange.replies.queue.in_batch:  # without a Flush, its silent end would look like a server crash
+            server.write(m.message(m.FLUSH))
+        on_done = partial(self._permits.release, WorkEnd.REJECTED)  # the orphan returns the admission permit itself
+        self.endpoint.orphans.adopt(server, self._permits.admission, on_done, is_between_messages=is_between_messages)
+
+    def take_parked(self) -> ServerConnection | None:
+        """Return the parked connection, which the caller must resume or close."""
+        parked = self.parked
+        self.parked = None
+        return parked
+
+    def skip_unnamed_on_resume(self) -> None:
+        """Save the round trip that restores the unnamed statement on the parked connection: it is being replaced."""
+        if self.parked is not None and self.parked.parked_statements is not None:
+            self.parked.parked_statements.pop(b"", None)
+            self.forget_unnamed()
+
+    def _enter_standby(self, routed: RoutedWork) -> None:
+        """Track the session as with transaction pooling, and against the standby's own catalog."""
+        pool_handle = self.primary.pool_handle
+        if pool_handle is None:
+            if self._standby_handle is None:
+                self._standby_handle = PoolHandle(routed.pool, self.login.parameters.get("application_name", ""))
+                self._standby_handle.names.has_unconfirmed_changes = True
+            pool_handle = self._standby_handle
+            pool_handle.names.reconcile(self._exchange.state.prepared)
+            self._exchange.replies.set_names(pool_handle.names)
+        self.current = ServerLink(pool_handle, routed.catalog, routed)
+
+    def _leave_standby(self, routed: RoutedWork) -> None:
+        routed.end()
+        self.current = self.primary
+        if self.current.pool_handle is None:
+            self._exchange.replies.set_names(None)
+        if routed.is_withheld and routed.has_changed_parameters(self._exchange.replies.reported_parameters):
+            self._exchange.replies.set_reported_parameters(routed.reported_parameters)  # the client has not been told
+
+    def record_bypassed_batch(self, batch: FastBatch) -> None:
+        """Record the effect on the unnamed statement of a batch that the stale result cache has answered."""
+        if batch.bind_end and not batch.parse_end:
+            return
+        if batch.parse_end:
+            self._exchange.requests.texts[batch.name] = batch.sql
+            self._exchange.state.add_prepared(batch.name, batch.data[: batch.parse_end])
+        else:
+            self._exchange.state.remove_prepared(b"")
+        self.reconcile_names()
+
+    def replace_prepared(self, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
+        """Replace the prepared statements (see `SessionState`). The session must have no server."""
+        state = self._exchange.state
+        state.prepared = prepared
+        state.shapes = shapes
+        state.last_parse = None
+        self._exchange.requests.reset_texts(prepared)
+        state.prepared_by_sql = frozenset(prepared.keys() - self._exchange.requests.texts.keys()) or EMPTY_SET
+        self.reconcile_names()
+
+    def forget_unnamed(self) -> None:
+        """Drop the unnamed statement, as a simple Query does, without telling a server."""
+        self._exchange.state.remove_prepared(b"")
+        self.reconcile_names()
+
+    def reconcile_names(self) -> None:
+        """Follow a change of the prepared statements that no server has seen."""
+        self._standby_handle = None
+        if self.current.pool_handle is not None:
+            self.current.pool_handle.names.has_unconfirmed_changes = True
+            self.current.pool_handle.names.reconcile(self._exchange.state.prepared)
