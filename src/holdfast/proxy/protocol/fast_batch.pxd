@@ -5,6 +5,7 @@ cimport cython
 from holdfast.core.pgwire cimport headers
 
 
+cdef list _NO_MESSAGES
 cdef bytes _TRANSITION_TABLE
 cdef bytes _SIMPLE
 cdef bytes _SELECT
@@ -123,3 +124,5 @@ cdef class FastBatch:
 
     @cython.locals(start=Py_ssize_t, end=Py_ssize_t, kind=int, length="long long")
     cdef _save_progress(self, bytes data, Py_ssize_t position, Py_ssize_t non_row_count)
+
+    cdef _record_forwarded(self, bytes message)

@@ -100,6 +100,8 @@ _TRANSITION_TABLE = bytes(
 _HEADER_ONLY: Final = frozenset((m.DATA_ROW, m.ROW_DESCRIPTION, m.PARAMETER_DESCRIPTION))
 """Messages whose bodies the general path never reads, so that only their headers are saved."""
 _ROW: Final = m.message(m.DATA_ROW)
+_NO_MESSAGES = list[bytes]()
+"""Shared by all idle sessions, and never changed."""
 _ORDER: Final = (m.PARSE, m.BIND, m.DESCRIBE, m.EXECUTE, m.SYNC)
 _RANKS = bytes(_ORDER.index(kind) + 1 if kind in _ORDER else 0 for kind in range(256))
 """1-based position of each message type in a batch, or 0 if the fast path does not support it."""
@@ -220,7 +222,7 @@ class FastBatch:
         self.sql = b""
         self._request_states = b""
         self._request_index = 0
-        self._forwarded: list[bytes] = []
+        self._forwarded = _NO_MESSAGES
         self._partial_message = b""
         self.tag = b""
         """The last command tag; only `SELECT` for one that begins so, or for a suspended portal."""
@@ -370,8 +372,7 @@ class FastBatch:
         if self.token is not None:
             self.token = None
             self.token_row = b""
-        if self._forwarded:
-            self._forwarded = []
+        self._forwarded = _NO_MESSAGES
         self._partial_message = b""
 
     def process_response(self, data: bytes) -> bytes | None:
@@ -457,7 +458,7 @@ class FastBatch:
         self._partial_message = data[position:]
         if not non_row_count:
             if position and (not self._forwarded or self._forwarded[-1] is not _ROW):
-                self._forwarded.append(_ROW)
+                self._record_forwarded(_ROW)
             return
         start = 0
         while start < position:
@@ -465,10 +466,16 @@ class FastBatch:
             end = start + 1 + length
             if kind == _DATA_ROW:
                 if not self._forwarded or self._forwarded[-1] is not _ROW:
-                    self._forwarded.append(_ROW)
+                    self._record_forwarded(_ROW)
             else:
-                self._forwarded.append(m.message(kind) if kind in _HEADER_ONLY else data[start:end])
+                self._record_forwarded(m.message(kind) if kind in _HEADER_ONLY else data[start:end])
             start = end
+
+    def _record_forwarded(self, message: bytes) -> None:
+        if self._forwarded:
+            self._forwarded.append(message)
+        else:
+            self._forwarded = [message]
 
     def export_progress(self) -> tuple[Iterator[tuple[int, int, int]], bytes, bytes]:
         """Return the batch's frames, the forwarded part of the response, and the start of an incomplete message.

@@ -62,6 +62,10 @@ class _Translation:
     client_name: bytes = b""
 
 
+_NO_PARSES: dict[bytes, bytes] = {}
+"""Shared by all idle sessions, and never changed."""
+
+
 class PreparedStatementMap:
     """One client's prepared statements, and their translation to shared names."""
 
@@ -81,7 +85,7 @@ class PreparedStatementMap:
 
     def __init__(self) -> None:
         self._definitions: dict[bytes, bytes] = {}  # client name → SQL and parameter types
-        self._pending_parses: dict[bytes, bytes] = {}  # shared name → client name, for the current batch
+        self._pending_parses = _NO_PARSES  # shared name → client name, for the current batch
         self._has_unnamed = False
         self.has_unconfirmed_changes = False
         """True if a change sent since the last `reconcile` may have failed."""
@@ -289,6 +293,7 @@ class PreparedStatementMap:
         shared_name = self._get_shared_name(definition)
         backend.prepared.pop(shared_name, None)
         prefix += self._evict_oldest(backend)
+        self._pending_parses = self._pending_parses or {}
         self._pending_parses[shared_name] = name
         return _Translation(
             m.parse(shared_name, definition), (*prefix, _build_close(shared_name)), created_name=shared_name
@@ -342,6 +347,7 @@ class PreparedStatementMap:
     def _prepare(
         self, shared_name: bytes, name: bytes, definition: bytes, backend: BackendState
     ) -> list[_HiddenMessage]:
+        self._pending_parses = self._pending_parses or {}
         self._pending_parses[shared_name] = name
         parse = (
             m.parse(shared_name, definition),
