@@ -33,6 +33,7 @@ MODULES = (
     "holdfast/proxy/protocol/state_base",
     "holdfast/proxy/protocol/transaction_record",
     "holdfast/proxy/protocol/response_queue",
+    "holdfast/core/pgwire/frames",
     "holdfast/core/pgwire/parameters",
     "holdfast/proxy/protocol/responses",
     "holdfast/proxy/protocol/requests",

@@ -61,6 +61,14 @@ def test_position_of_a_held_keepalive_is_not_repeated_to_the_client() -> None:
     assert not queue.delivered.is_streaming
 
 
+def test_keepalive_between_changes_is_recognized() -> None:
+    queue = OutputQueue()
+    queue.receive(START + change(b"a") + build_keepalive(50, 0.0) + change(b"b"), 0.0)
+    queue.seal()
+    queue.release(progress(100, 100))
+    assert queue.delivered == StreamState(True, 50)
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_fragmented_output_is_complete_and_is_held_only_between_messages(seed: int) -> None:
     rng, queue = random.Random(seed), OutputQueue()

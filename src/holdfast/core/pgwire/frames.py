@@ -6,9 +6,10 @@ import struct
 from typing import Final
 
 from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import headers
 
 Frame = tuple[int, int, int]
-"""Type byte, start offset and end offset of a message in a buffer. The body begins at `start + 5`."""
+"""Type byte, start offset and end offset of a message or a run in a buffer. The body begins at `start + 5`."""
 
 HEADER_BYTES: Final = 5
 CONTINUED: Final = 0
@@ -28,11 +29,17 @@ class FrameDecoder:
 
     Messages are returned only when complete, except for `streamable` types larger than `BUFFERED_BYTES_MAX`. These are
     returned in pieces: the first with its type, the rest as `CONTINUED`.
+
+    Consecutive complete messages of one `streamable` type form a *run*, which is returned as one frame, so that bulk
+    traffic needs no object for each row. A caller that reads the bodies of such messages must disable `joins_runs`.
     """
 
-    __slots__ = ("_buffer", "_needed_bytes", "_remaining_bytes", "_size_max", "_streamable")
+    __slots__ = ("_buffer", "_joins_runs", "_needed_bytes", "_remaining_bytes", "_size_max", "_streamable")
 
-    def __init__(self, streamable: frozenset[int] = frozenset(), size_max: int = FRAME_BYTES_MAX) -> None:
+    def __init__(
+        self, streamable: frozenset[int] = frozenset(), size_max: int = FRAME_BYTES_MAX, *, joins_runs: bool = True
+    ) -> None:
+        self._joins_runs = joins_runs
         self._streamable = streamable
         self._size_max = size_max
         self._buffer = bytearray()
@@ -85,6 +92,8 @@ class FrameDecoder:
                     return data, frames
                 self._buffer_partial(data, position, end - position)
                 return data, frames
+            if kind in self._streamable and self._joins_runs:
+                end = _find_run_end(data, end, kind, self._size_max)
             frames.append((kind, position, end))
             position = end
         if position < size:
@@ -95,7 +104,7 @@ class FrameDecoder:
         """Return what `feed` would return, without consuming anything."""
         if len(self._buffer) + len(data) < self._needed_bytes and self._buffer:
             return b"", []
-        copy = FrameDecoder(self._streamable, self._size_max)
+        copy = FrameDecoder(self._streamable, self._size_max, joins_runs=self._joins_runs)
         copy._remaining_bytes = self._remaining_bytes
         return copy.feed(bytes(self._buffer) + data)
 
@@ -119,6 +128,17 @@ class FrameDecoder:
         """Buffer data without decoding it. A later `feed(b"")` decodes it."""
         self._buffer += data
         self._needed_bytes = 0
+
+
+def _find_run_end(data: bytes, position: int, run_kind: int, size_max: int) -> int:
+    """Return the end of the complete and valid messages of type ``run_kind`` that begin at ``position``."""
+    size = len(data)
+    while size - position >= 5:  # a literal, which is compared in C
+        kind, length = headers.read_header(data, position)
+        if kind != run_kind or not 4 <= length <= size_max or length >= size - position:
+            break
+        position += 1 + length
+    return position
 
 
 def format_message_type(kind: int) -> str:

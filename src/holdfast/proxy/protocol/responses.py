@@ -175,13 +175,11 @@ class ResponseTracker:
         self.completed_count = 0
         self.error = b""
         out = b""  # output that precedes a removed or replaced message
-        previous = CONTINUED
         begin = 0
         end = 0
         for kind, start, end in frames:
-            if kind == CONTINUED or (kind == previous == m.DATA_ROW):
+            if kind == CONTINUED:
                 continue
-            previous = kind
             if kind in _INSPECTED and self._inspect_message(kind, buffer[start + 5 : end]):
                 return out + buffer[begin:start]
             if kind == m.NOTIFICATION:

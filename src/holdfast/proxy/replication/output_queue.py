@@ -47,7 +47,7 @@ class OutputQueue:
     """Queue of one connection's output. Call `seal`, then request a sample, and pass the result to `release`."""
 
     def __init__(self) -> None:
-        self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.DATA_ROW)))
+        self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.DATA_ROW)), joins_runs=False)
         self._chunks: deque[_Chunk] = deque()
         self._received = StreamState()
         self.delivered = StreamState()

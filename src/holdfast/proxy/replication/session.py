@@ -233,7 +233,7 @@ class ReplicationSession:
         self.has_ended = False
         self.is_demoting = False
         """True if the client is the other region's relay, and waits for the last WAL of a region switchover."""
-        self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.QUERY)))
+        self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.QUERY)), joins_runs=False)
         self._start_lsn = 0
         """Position of a logical START_REPLICATION that waits in ``_deferred`` until it has been checked."""
         self._deferred = b""

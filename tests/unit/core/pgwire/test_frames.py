@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,6 +15,8 @@ from tests.support.pgwire.streams import cut_at
 
 bodies = st.binary(max_size=60)
 some_messages = st.lists(st.tuples(st.integers(1, 255), bodies), max_size=12)
+ROWS = frozenset((m.DATA_ROW, m.COPY_DATA))
+bulk_messages = st.lists(st.tuples(st.sampled_from([*ROWS, m.NOTICE]), bodies), max_size=20)
 
 
 @given(some_messages, st.lists(st.integers(0, 800)))
@@ -83,3 +87,56 @@ def test_ready_for_query_bytes_inside_row_are_not_decoded() -> None:
     stream = m.message(m.DATA_ROW, b"\0\1\0\0\0\6" + m.ready_for_query(m.IDLE))
     _, frames = FrameDecoder().feed(stream)
     assert [kind for kind, _, _ in frames] == [m.DATA_ROW]
+
+
+@given(bulk_messages)
+def test_consecutive_messages_of_one_streamable_type_are_one_frame(parts: list[tuple[int, bytes]]) -> None:
+    expected = []
+    for kind, group in groupby(parts, key=lambda part: part[0]):
+        messages = [m.message(*part) for part in group]
+        expected += [(kind, data) for data in ([b"".join(messages)] if kind in ROWS else messages)]
+    buffer, frames = FrameDecoder(ROWS).feed(b"".join(m.message(*part) for part in parts))
+    assert [(kind, buffer[start:end]) for kind, start, end in frames] == expected
+
+
+@given(bulk_messages, st.lists(st.integers(0, 800)))
+def test_runs_consist_of_complete_messages_with_any_fragmentation(
+    parts: list[tuple[int, bytes]], cuts: list[int]
+) -> None:
+    decoder = FrameDecoder(ROWS)
+    decoded = []
+    for piece in cut_at(b"".join(m.message(*part) for part in parts), cuts):
+        peeked = decoder.peek(piece)
+        buffer, frames = decoder.feed(piece)
+        assert frames == peeked[1]
+        assert not decoder.inside_frame
+        for kind, start, end in frames:
+            run, messages = FrameDecoder().feed(buffer[start:end])
+            assert messages[-1][2] == len(run)
+            decoded += [(kind, run[begin + 5 : stop]) for _, begin, stop in messages]
+    assert decoded == parts
+
+
+def test_streamed_message_after_run_has_its_own_frame() -> None:
+    run = m.message(m.COPY_DATA, b"1\n") * 3
+    large = m.message(m.COPY_DATA, bytes(BUFFERED_BYTES_MAX))
+    decoder = FrameDecoder(ROWS)
+    assert decoder.feed(run + large[:-1])[1] == [
+        (m.COPY_DATA, 0, len(run)),
+        (m.COPY_DATA, len(run), len(run + large) - 1),
+    ]
+    assert decoder.inside_frame
+    assert decoder.feed(large[-1:] + run)[1] == [(CONTINUED, 0, 1), (m.COPY_DATA, 1, 1 + len(run))]
+
+
+@pytest.mark.parametrize("length", [0, 3, 101, 0xFFFFFFFF])
+def test_invalid_length_in_run_is_protocol_violation(length: int) -> None:
+    row = m.message(m.COPY_DATA, b"1\n")
+    with pytest.raises(ProtocolViolationError, match=f"length {length} "):
+        FrameDecoder(ROWS, size_max=100).feed(row * 2 + b"d" + length.to_bytes(4, "big") + bytes(97))
+
+
+def test_messages_stay_separate_if_runs_are_disabled() -> None:
+    decoder = FrameDecoder(ROWS, joins_runs=False)
+    stream = m.message(m.COPY_DATA) * 2
+    assert decoder.peek(stream)[1] == decoder.feed(stream)[1] == [(m.COPY_DATA, 0, 5), (m.COPY_DATA, 5, 10)]
