@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from holdfast_lab.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"
-START_TIMEOUT_S = 180.0
+START_TIMEOUT_S = 180.0  # enough for Valgrind
 STOP_TIMEOUT_S = 10.0
 _RELAY = Path(__file__).with_name("relay.c")
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -172,8 +173,8 @@ class PoolerLauncher:
         self._ports = iter_free_ports(secrets.randbelow(2**31))
         self._running: list[Pooler] = []
 
-    def start(self, name: str, pooling: str, workers: int = 1) -> Pooler:
-        """Start a pooler and wait until it accepts connections."""
+    def start(self, name: str, pooling: str, workers: int = 1, wrapper: Sequence[str] = ()) -> Pooler:
+        """Start a pooler, as the argument of the command ``wrapper`` if any, and wait until it accepts connections."""
         port, api_port = ports = next(self._ports), next(self._ports)
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
@@ -192,6 +193,7 @@ class PoolerLauncher:
             for path in (directory, *directory.iterdir()):
                 os.chown(path, *owner)
         log = directory / "log"
+        command = [*wrapper, *command]
         with log.open("wb") as output:
             # Use a new session, because the kernel divides CPU time by session (sched_autogroup).
             process = subprocess.Popen(command, env=environ, stdout=output, stderr=output, start_new_session=True)
