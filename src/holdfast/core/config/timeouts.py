@@ -416,6 +416,8 @@ class ProxyTimeouts:
     """Time to restore a session's parameters and prepared statements on a standby."""
     max_retryable_read_ms: ClassVar[int] = 5000
     """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
+    crash_report_wait_ms: ClassVar[int] = 500
+    """Time for an agent to attribute a crash to a backend, before its read is retried without a failover."""
     max_replay_execution_ms: ClassVar[int] = 5000
     """Longest execution time of a transaction that is replayed, and of its replay."""
     lost_client_timeout_ms: ClassVar[int] = 9000

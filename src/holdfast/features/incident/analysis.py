@@ -53,6 +53,7 @@ _REPLAY_REASONS = {
     "lock": "may have held an explicit lock",
     "catalog": "may have acted outside the database",
     "partial_result": "had received part of a result",
+    "suspected": "may have crashed the server",
     "already_replayed": "had been replayed before",
     "size": "exceeded the size limit",
     "duration": "exceeded the time limit",

@@ -102,8 +102,12 @@ class _LostStatement:
     has_quit: bool
 
     def matches(self, report: CrashReport) -> bool:
-        is_refuted = self.has_quit and report.backend.rule == "quarantine.crashed"  # the log can be forged
-        return (self.target.node, self.pid) == (report.node, report.backend.pid) and not is_refuted
+        return _is_attributed(report, self.target.node, self.pid, self.has_quit)
+
+
+def _is_attributed(report: CrashReport, node: str, pid: int, has_quit: bool) -> bool:
+    is_refuted = has_quit and report.backend.rule == "quarantine.crashed"  # the log can be forged
+    return (node, pid) == (report.node, report.backend.pid) and not is_refuted
 
 
 class Quarantine(OptionalFeature):
@@ -128,6 +132,8 @@ class Quarantine(OptionalFeature):
         self._lost_statements: deque[_LostStatement] = deque(maxlen=LOST_STATEMENTS_MAX)
         self._unmatched_reports: dict[str, tuple[CrashReport, float]] = {}
         """By node, the report whose backend has not been lost yet, and its time of arrival."""
+        self._last_reports: dict[str, tuple[CrashReport, float]] = {}
+        """By node, the last report and its Unix time of arrival, whatever the policy."""
 
     def apply_policy(self, policy: Policy) -> None:
         self._policy = policy
@@ -187,6 +193,11 @@ class Quarantine(OptionalFeature):
 
     def is_quarantined(self, sql: bytes, login: StartupMessage) -> bool:
         return self.is_enabled and self._find_entry(sql, login) is not None
+
+    def has_crashed(self, node: str, pid: int, connected_at_s: float, has_quit: bool) -> bool:
+        """Return whether a crash is attributed to a backend that began at the Unix time ``connected_at_s``."""
+        report, arrived_at_s = self._last_reports.get(node, (None, 0))
+        return report is not None and arrived_at_s >= connected_at_s and _is_attributed(report, node, pid, has_quit)
 
     def _find_entry(self, sql: bytes, login: StartupMessage) -> _QuarantineEntry | None:
         entry = self._entries.get(fingerprint(sql).id)
@@ -326,6 +337,7 @@ class Quarantine(OptionalFeature):
 
         A recent report also applies to a backend that is lost later: a backend can outlive its postmaster.
         """
+        self._last_reports[report.node] = report, time.time()
         statement = next((lost for lost in reversed(self._lost_statements) if lost.matches(report)), None)
         if statement is not None:
             self._quarantine(statement, report)

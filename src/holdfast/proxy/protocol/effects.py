@@ -126,6 +126,8 @@ UNION ALL SELECT key, CASE provolatile WHEN 'v' THEN 'volatile' ELSE 'stable' EN
   FROM routines WHERE oid < 16384
 UNION ALL SELECT key, 'source', prosrc FROM routines WHERE oid >= 16384 AND lanname IN ('sql', 'plpgsql')
 UNION ALL SELECT key, 'effect', CASE
+    WHEN lanname IN ('sql', 'plpgsql') AND concat(prosqlbody) !~ ':commandType [^1]'
+      AND prosrc !~* '[[:<:]](re)?set[[:>:]]' AND (lanname = 'plpgsql' OR prosrc !~* 'into') THEN 'READS'
     WHEN lanname IN ('sql', 'plpgsql') OR prokind = 'a'
       OR prolang = 12 AND prosrc ~ '^(multi)?range_constructor[0-3]$'
       OR prolang IN (12, 13) AND (SELECT extname FROM pg_extension e WHERE e.oid = (
@@ -136,7 +138,8 @@ UNION ALL SELECT key, 'effect', CASE
   FROM routines WHERE oid >= 16384"""
 """The rows for `EffectGraph.add`. The languages 12 and 13 are internal and C.
 
-Index support functions, which take the type internal, are volatile only because they declare nothing.
+Index support functions, which take the type internal, are volatile only because they declare nothing. So are
+most routines in SQL and PL/pgSQL. Their volatility counts only if they may write in a way that `_WRITE` does not find.
 """
 
 

@@ -37,6 +37,8 @@ class IneligibleReason(StrEnum):
     """It took a lock that may protect work outside the database."""
     CATALOG = "catalog"
     """The catalog does not show that it acts only inside the database, and uses nothing unlogged."""
+    SUSPECTED = "suspected"
+    """Its running statement may have crashed the server."""
     PARTIAL_RESULT = "partial_result"
     """The client has received only some rows of a result."""
     ALREADY_REPLAYED = "already_replayed"

@@ -20,6 +20,8 @@ class Cause(Enum):
     """The statement is running, but exceeds the limit of its query."""
     MISPLACED = auto()
     """The next statement needs another server, or must wait without a connection."""
+    RETRY_PLACED = auto()
+    """A read that another rule has allowed to be sent again has a connection to its next server."""
 
 
 class Fact(Flag):
@@ -41,7 +43,10 @@ class Fact(Flag):
     SINGLE_READ = auto()
     """The batch has one statement, whose text only reads. A view may still hide a write."""
     UNSUSPECTED = auto()
-    """The statement is unlikely to have crashed the server: it is short, and has not been lost before."""
+    """The running statements are unlikely to have crashed the server.
+
+    They are short, were not lost before and are not quarantined, and no crash is attributed to their backend.
+    """
     CANCELED = auto()
     """The server has confirmed that it canceled the statement, and so has rolled it back."""
     ACCIDENTAL = auto()
@@ -60,7 +65,7 @@ class Fact(Flag):
     NEW_PRIMARY = auto()
     """Another epoch has begun, so the first attempt can never commit."""
     CONTAINED = auto()
-    """The catalog shows, or the operator declares, that the work has no outside effect and no explicit lock."""
+    """The catalog shows, or the operator declares, that the work does nothing that its repetition rules out."""
     COMMITS_READS = auto()
     """Only the COMMIT of a block without a sign of a write is pending. The catalog may show that it commits nothing."""
 
@@ -71,7 +76,7 @@ class Action(Enum):
     RESEND = auto()
     """Repeat the start of the transaction and the current batch on the next connection."""
     RESEND_READ_ONLY = auto()
-    """Do so if the catalog shows no outside effect, in a read-only transaction, which rejects a hidden write."""
+    """Do so in a read-only transaction, because the first attempt may have committed."""
     REPLAY = auto()
     """Repeat the whole transaction, and compare its results with those that the client has received."""
     CANCEL = auto()
@@ -92,19 +97,22 @@ class Rule(NamedTuple):
 
 _READ: Final = Fact.RESTORABLE | Fact.UNANSWERED | Fact.SINGLE_READ
 _LOST_READ: Final = _READ | Fact.OUTSIDE_BLOCK | Fact.UNSUSPECTED
-_RECORDED: Final = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS
+_RECORDED: Final = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.UNSUSPECTED
 _LOST_TRANSACTION: Final = _RECORDED | Fact.NOT_COMMITTED
 _WAITING: Final = Fact.RESTORABLE | Fact.BETWEEN_STATEMENTS
+REPEATABLE: Final = Fact.UNSUSPECTED | Fact.CONTAINED
+"""The facts that reads and transactions alike need after a failure. They are established at the next server."""
 
 RULES: Final = (
     Rule(Cause.SERVER_LOST, _LOST_READ | Fact.ACCIDENTAL | Fact.ROUTED, Action.RESEND),
     Rule(Cause.SERVER_LOST, _LOST_READ | Fact.ACCIDENTAL, Action.RESEND_READ_ONLY),
     Rule(Cause.SERVER_LOST, _LOST_READ | Fact.MAY_PROBE, Action.PROBE_SERVER),
     Rule(Cause.SERVER_LOST, Fact.RESTORABLE | Fact.MAY_RESOLVE, Action.RESOLVE_COMMIT),
-    Rule(Cause.SERVER_LOST, _LOST_TRANSACTION | Fact.NEW_PRIMARY | Fact.CONTAINED, Action.REPLAY),
+    Rule(Cause.SERVER_LOST, _LOST_TRANSACTION | Fact.NEW_PRIMARY | REPEATABLE, Action.REPLAY),
     Rule(Cause.SERVER_LOST, _LOST_TRANSACTION | Fact.MAY_AWAIT, Action.AWAIT_PRIMARY),
     Rule(Cause.SERVER_LOST, _RECORDED | Fact.COMMITS_READS | Fact.MAY_AWAIT, Action.AWAIT_PRIMARY),
     Rule(Cause.STANDBY_FAILED, _READ | Fact.OUTSIDE_BLOCK | Fact.ROUTED, Action.RESEND),
+    Rule(Cause.RETRY_PLACED, REPEATABLE, Action.RESEND),
     Rule(Cause.THROTTLED, _READ | Fact.ONLY_BEGUN | Fact.CANCELED, Action.RESEND),
     Rule(Cause.THROTTLED, _READ | Fact.ONLY_BEGUN, Action.CANCEL),
     Rule(Cause.MISPLACED, _WAITING | Fact.ONLY_BEGUN, Action.RESEND),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.fast_batch import BATCH_BYTES_MAX, iter_messages
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
 
@@ -20,8 +21,15 @@ class EarlierLoss(NamedTuple):
     """True if the batch must now run read-only, and no error may claim that it was never executed."""
 
 
+class RunningWork(NamedTuple):
+    """The statements that a backend had not answered when it was lost."""
+
+    server: ServerConnection
+    texts: frozenset[bytes]
+
+
 class PendingCheck(NamedTuple):
-    """The catalog check that a read must pass before it runs again."""
+    """The check that a read must pass before it runs again."""
 
     failed_at_s: float
     """Unix time."""
@@ -29,6 +37,9 @@ class PendingCheck(NamedTuple):
     """The answer to the read if it does not pass."""
     is_server_error: bool = False
     """True if a standby has sent that error, which therefore does not end the session."""
+    running: RunningWork | None = None
+    delay_s: float = 0
+    """The time to wait for a crash report."""
 
 
 class Attempt:

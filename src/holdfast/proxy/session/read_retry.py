@@ -1,4 +1,4 @@
-"""The catalog check before a read runs again. Neither a standby nor READ ONLY prevents outside effects."""
+"""The check of a read at its next server. Neither a standby nor READ ONLY prevents outside effects."""
 
 from __future__ import annotations
 
@@ -9,19 +9,25 @@ from contextlib import suppress
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
 from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, summarize_batch
+from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 from holdfast.proxy.session.decisions import Reject
-from holdfast.proxy.session.restart import is_declared_safe
+from holdfast.proxy.session.restart import describe_repetition, is_declared_safe
 from holdfast.proxy.session.view import SessionView
+from holdfast.system import schedule
 
 
 async def acquire_for_retry(
     session: SessionView, batch: bytes, acquire: Callable[[], Awaitable[ServerConnection | Reject]]
 ) -> ServerConnection | Reject:
-    """Return the result of ``acquire``, or an error if that server's catalog does not show ``batch`` to be safe."""
+    """Return the result of ``acquire``, or an error if the resend table does not allow ``batch`` on that server."""
     check = session.exchange.attempt.pending_check
     assert check is not None
-    if is_declared_safe(session):
-        return await acquire()
+    if check.delay_s:
+        await schedule.delay(check.delay_s)
+    # A read that may have committed must not write: its code could catch the error of the read-only transaction.
+    # One that was routed to a standby has written and locked nothing, so the primary runs it like a new statement.
+    permitted = Effect.READS if session.exchange.attempt.is_read_only else Effect.LOCKS
+    effect = Effect.UNKNOWN
     endpoint = session.endpoint
     code = summarize_batch(batch, session.exchange.state.prepared)
     deadline_s = asyncio.get_running_loop().time() + endpoint.settings.timeouts.hold_timeout_ms / 1000
@@ -31,15 +37,18 @@ async def acquire_for_retry(
             if isinstance(server, Reject):
                 return server
             try:
-                async with asyncio.timeout_at(deadline_s):
-                    effect = await endpoint.replays.effects.rate(server, code, check.failed_at_s)
+                if not is_declared_safe(session):
+                    async with asyncio.timeout_at(deadline_s):
+                        effect = await endpoint.replays.effects.rate(server, code, check.failed_at_s)
             except ServerUnavailableError:
                 continue  # a pooled connection may lead to the server that has failed
-            if effect is not Effect.UNKNOWN:
+            facts = describe_repetition(session, check.running, effect, permitted=permitted)
+            if decide(Cause.RETRY_PLACED, facts) is Action.RESEND:
                 return server
             server.close()
             if not check.is_server_error:
-                endpoint.replays.results.update([IneligibleReason.CATALOG])
+                reason = IneligibleReason.CATALOG if Fact.UNSUSPECTED in facts else IneligibleReason.SUSPECTED
+                endpoint.replays.results.update([reason])
                 endpoint.counters.record_unknown_outcome(session.permit.traffic_class)
             break
     return Reject(check.error)

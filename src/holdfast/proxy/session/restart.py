@@ -12,6 +12,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.commit_settings import SKIPS_WAIT
 from holdfast.core.sql.readonly import is_read_only
+from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
 from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
@@ -27,9 +28,9 @@ from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.prerequisites import begins_transaction, is_lone_begin, is_preamble, list_executed
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, plan_replay
 from holdfast.proxy.protocol.requests import Portals
-from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
+from holdfast.proxy.protocol.resend_rules import REPEATABLE, Action, Cause, Fact, decide
 from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES, PendingResponse
-from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck
+from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck, RunningWork
 from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
 from holdfast.proxy.session.confirmation import describe_interrupted_commit
 from holdfast.proxy.session.decisions import Restart
@@ -170,6 +171,9 @@ class Interruption:
     """True if the transaction may have changed session state that only the server could have reported."""
     lost_at_s: float
     """Unix time."""
+    running: RunningWork | None = None
+    report_wait_s: float = 0
+    """The time for which the retry of a read waits for a crash report."""
     commit: InterruptedCommit | None = None
     cause: Cause = Cause.SERVER_LOST
     facts: Fact = Fact.NONE
@@ -205,6 +209,8 @@ class Interruption:
             return IneligibleReason.DURABILITY
         if isinstance(self.plan, IneligibleReason):
             return self.plan
+        if Fact.UNSUSPECTED not in self.facts:
+            return IneligibleReason.SUSPECTED
         if Fact.NEW_PRIMARY not in self.facts:
             return IneligibleReason.NO_FAILOVER
         return IneligibleReason.LOCK if self.effect is Effect.LOCKS else IneligibleReason.CATALOG
@@ -216,6 +222,7 @@ class Interruption:
             return Restart(batch=self.batch, check=check)
         may_have_written = self.next_action is Action.RESEND_READ_ONLY
         loss = EarlierLoss(self.server.target.node, self.lost_at_s, self.reason, may_have_written)
+        check = check._replace(running=self.running, delay_s=self.report_wait_s)
         return Restart(batch=self.batch, earlier_loss=loss, check=check)
 
     def cancel(self) -> None:
@@ -261,8 +268,8 @@ class Interruption:
             self.facts &= ~Fact.SYNCHRONOUS
         elif isinstance(self.plan, ReplayPlan):
             self.effect = await session.endpoint.replays.effects.rate(server, self.plan.code, self.lost_at_s)
-        if self.effect <= Effect.WRITES or is_declared_safe(session):
-            self.facts |= Fact.CONTAINED
+        self.facts &= ~REPEATABLE
+        self.facts |= describe_repetition(session, self.running, self.effect, permitted=Effect.WRITES)
         if self.has_only_read:
             self.facts |= Fact.NOT_COMMITTED
         return server
@@ -288,6 +295,16 @@ class Interruption:
 def is_declared_safe(session: SessionView) -> bool:
     """Return whether the operator has declared that the session's work may be repeated without a proof."""
     return session.endpoint.routing.policy.declares_replay_safe(session.login.user, session.login.database)
+
+
+def describe_repetition(
+    session: SessionView, running: RunningWork | None, effect: Effect, *, permitted: Effect
+) -> Fact:
+    """Return the `REPEATABLE` facts of a read or a transaction, just before it is sent to the next server."""
+    facts = Fact.NONE if _is_blamed(session, running) else Fact.UNSUSPECTED
+    if effect <= permitted or is_declared_safe(session):
+        facts |= Fact.CONTAINED
+    return facts
 
 
 def describe_loss(
@@ -327,6 +344,13 @@ def describe_loss(
     )
     if interruption.is_truncated:
         return interruption
+    if interruption.pending:
+        texts = frozenset(response.sql for response in interruption.pending if response.sql)
+        interruption.running = RunningWork(server, texts)
+    # A failover takes longer than a crash report, but a read that needs no primary has its next server at once.
+    needs_primary = server.target.is_primary and session.endpoint.kind is EndpointKind.WRITE
+    if server_error is None and not (server.backend_state.has_quit or needs_primary):
+        interruption.report_wait_s = ProxyTimeouts.crash_report_wait_ms / 1000
     if routed is not None and routed.is_abandoned:
         interruption.cause = Cause.STANDBY_FAILED
     interruption.plan = _plan_replay(session, server, loss)
@@ -334,7 +358,7 @@ def describe_loss(
     is_known = {
         Fact.COMMITS_READS: interruption.shows_no_write and pending_kinds == {StatementKind.COMMIT},
         Fact.RESTORABLE: not list_fatal_pins(session),
-        Fact.UNSUSPECTED: not _may_have_crashed(session, server),
+        Fact.UNSUSPECTED: not _may_have_crashed(session, interruption.running),
         Fact.ACCIDENTAL: not is_terminated or has_survivable_errors(session),
         Fact.MAY_RESOLVE: loss.token is not None,
         Fact.NOT_COMMITTED: not loss.is_outcome_unknown,
@@ -349,16 +373,31 @@ def describe_loss(
     return interruption
 
 
-def _may_have_crashed(session: SessionView, server: ServerConnection) -> bool:
-    """Return whether the batch may be the cause of the loss, and so could crash the next server as well."""
+def _may_have_crashed(session: SessionView, running: RunningWork | None) -> bool:
+    """Return whether the work may be the cause of the loss, and so could crash the next server as well."""
+    if running is None:
+        return False
+    server = running.server
     earlier = session.exchange.attempt.earlier_loss
     # Other connections to the first lost node fail with it, whatever they are sent.
     if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
         return True
     if (time.monotonic() - session.exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
         return True
+    return _is_blamed(session, running)
+
+
+def _is_blamed(session: SessionView, running: RunningWork | None) -> bool:
+    """Return whether a crash is attributed to the backend or to one of its statements. Reports follow the loss."""
+    if running is None:
+        return False
     quarantine = session.endpoint.quarantine
-    return any(quarantine.is_quarantined(sql, session.login) for sql in list_batch_statements(session) or ())
+    server = running.server
+    if quarantine.has_crashed(
+        server.target.node, server.process_id, server.connected_at_s, server.backend_state.has_quit
+    ):
+        return True
+    return any(quarantine.is_quarantined(sql, session.login) for sql in running.texts)
 
 
 def _is_synchronous(session: SessionView, server: ServerConnection) -> bool:

@@ -8,7 +8,8 @@ from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 
 READ = Fact.RESTORABLE | Fact.UNANSWERED | Fact.SINGLE_READ
 LOST_READ = READ | Fact.OUTSIDE_BLOCK | Fact.UNSUSPECTED | Fact.ACCIDENTAL
-REPLAY = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.NOT_COMMITTED | Fact.NEW_PRIMARY | Fact.CONTAINED
+REPEATABLE = Fact.UNSUSPECTED | Fact.CONTAINED
+REPLAY = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.NOT_COMMITTED | Fact.NEW_PRIMARY | REPEATABLE
 
 
 @pytest.mark.parametrize(
@@ -18,6 +19,7 @@ REPLAY = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.NOT_COMMITTED
         (Cause.SERVER_LOST, LOST_READ | Fact.ROUTED, Action.RESEND),
         (Cause.SERVER_LOST, REPLAY, Action.REPLAY),
         (Cause.STANDBY_FAILED, READ | Fact.OUTSIDE_BLOCK | Fact.ROUTED, Action.RESEND),
+        (Cause.RETRY_PLACED, REPEATABLE, Action.RESEND),
         (Cause.THROTTLED, READ | Fact.ONLY_BEGUN | Fact.CANCELED, Action.RESEND),
         (Cause.MISPLACED, Fact.RESTORABLE | Fact.BETWEEN_STATEMENTS | Fact.ONLY_BEGUN, Action.RESEND),
         (Cause.MISPLACED, Fact.RESTORABLE | Fact.BETWEEN_STATEMENTS | Fact.ROUTED | Fact.ENDS_NEXT, Action.RESEND),
@@ -28,7 +30,7 @@ def test_every_condition_is_necessary(cause: Cause, facts: Fact, action: Action)
     assert [fact for fact in facts if decide(cause, facts & ~fact) is action] == []
 
 
-@pytest.mark.parametrize("cause", Cause)
+@pytest.mark.parametrize("cause", [cause for cause in Cause if cause is not Cause.RETRY_PLACED])  # it follows a rule
 def test_nothing_is_sent_again_if_the_session_cannot_be_restored(cause: Cause) -> None:
     assert decide(cause, ~Fact.RESTORABLE) is Action.REPORT
 
