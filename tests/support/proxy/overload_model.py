@@ -144,7 +144,7 @@ class _Session:
         self.permit = Permit(traffic_class)
         self.permit.holder = self
         self.server: Any = None
-        self.sent_s = 0.0
+        self.exchange = SimpleNamespace(sent_s=0.0)
         self.may_block_others = False
         self.is_interruptible = False
         self._sql = b""
@@ -155,12 +155,12 @@ class _Session:
         return self._throttling
 
     def get_running_statement(self) -> tuple[bytes, float] | None:
-        return (self._sql, self.sent_s) if self.usage.running_hash >= 0 else None
+        return (self._sql, self.exchange.sent_s) if self.usage.running_hash >= 0 else None
 
     def set_throttled(self, is_throttled: bool) -> None:
         self.permit.is_throttled = is_throttled
 
-    def fall_back(self) -> None:
+    def track_messages(self) -> None:
         """Do nothing, because the model has no fast path."""
 
     async def run(self, statements: Sequence[Statement]) -> None:
@@ -205,8 +205,8 @@ class _Session:
                 self._pid = model.idle_pids.pop()
             self.server = SimpleNamespace(process_id=self._pid, target=SimpleNamespace(is_primary=True))
             assert model.admission.try_admit(self.permit)
-        self.sent_s = time.monotonic()
-        counter.begin(self.usage, statement_hash, not is_block, 1000 * self.sent_s)
+        self.exchange.sent_s = time.monotonic()
+        counter.begin(self.usage, statement_hash, not is_block, 1000 * self.exchange.sent_s)
         if statement.lock is not None:
             await model.locks[statement.lock].acquire()
         is_complete = await model.cpus.run(self._pid, statement.cpu_ms * model.random.uniform(0.8, 1.2))
