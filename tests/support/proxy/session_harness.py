@@ -35,6 +35,7 @@ from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.delivery import Withholding
+from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
@@ -78,6 +79,16 @@ class ObservedSession(Session):
         waiter, self.task_waiter = self.task_waiter, None
         if waiter is not None and self.pool is not None:
             self._abandon_waiter(waiter, self.pool)
+
+
+class CountingFastPath(FastPath):
+    """Fast path that counts the batches which it hands over."""
+
+    fallbacks = 0
+
+    def fall_back(self) -> None:
+        self.fallbacks += self.has_batch
+        super().fall_back()
 
 
 class DeferredCallbacks:
@@ -146,20 +157,26 @@ class SessionHarness:
         parameters = {"user": "app", "database": "app", "application_name": "test", "holdfast.survivable_errors": "on"}
         login = StartupMessage(0, parameters, ())
         self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!", UNKNOWN_ROLE_VERSION)
+        session = self.session
+        self._fast_path = CountingFastPath(session, session.exchange, session.links, session.permits, session.timer)
+        session.fast_path = self._fast_path
         self.session._state_check = SkippedStateCheck(self.session)
         self.session.may_use_fast_path = self._fast
         self.session.link.catalog.due_s = self.session.link.catalog.budget_available_s = math.inf
         self.client.session, self.client.timer, self.client.output = self.session, self.session.timer, self.sink
         self.backends: list[Backend] = []
         self.held_back = b""
-        self._had_fast_batch = False
-        self.fast_batches = self.fallbacks = self.waits = self.admission_waits = self.admission_timeouts = 0
+        self.fast_batches = self.waits = self.admission_waits = self.admission_timeouts = 0
         if self.session.pool is None:
             self.session.start(self._new_server().connection, {"x": "y"})
         else:
             self.session.start(None, {"x": "y"})
             for _ in range(2):
                 self._new_pooled()
+
+    @property
+    def fallbacks(self) -> int:
+        return self._fast_path.fallbacks
 
     def close(self) -> None:
         for task in (self.session._wait_task, self.endpoint.commit_tracker._lookup_task):
@@ -369,9 +386,6 @@ class SessionHarness:
     def observe(self) -> tuple[object, ...]:
         """Run deferred callbacks, and return everything that the client and the servers have received."""
         self._soon.run()
-        is_tracked = self.session.exchange.queue.head is not None or self.session._wait_task is not None
-        self.fallbacks += self._had_fast_batch and is_tracked
-        self._had_fast_batch = self.session.fast_path.has_batch
         assert bool(self.session.exchange.fast_batch.data) is self.session.fast_path.has_batch
         if self.session._waiter is None and self.session._wait_task is None:
             self.session.abandon_task_waiter()  # the wait was canceled after a connection had been assigned

@@ -1102,9 +1102,8 @@ class Session:
         return None
 
     def _on_wait_done(self, task: asyncio.Task[None]) -> None:
-        self.endpoint.databases.get(self.login.database).stats.wait_ms += (
-            time.monotonic() - self._wait_started_s
-        ) * 1000
+        stats = self.endpoint.databases.get(self.login.database).stats
+        stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
         if not task.cancelled() and task.exception() is not None:
             self.terminate(None)  # otherwise the client would wait forever
             task.result()  # re-raise, so that the event loop logs it
