@@ -84,7 +84,7 @@ def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, t
 
     The proxies' reports of client impact are the exception: each goes to the failover that caused it, if any.
     """
-    ordered = sort_causally(events)
+    ordered = list(_add_missing_openings(sort_causally(events)))
     starts = list(_find_failover_starts(ordered))
     ends = [*(onset for _, _, onset in starts[1:]), len(ordered)][: len(starts)]
     histories = []
@@ -150,6 +150,24 @@ def _is_game_day_running(ordered: Sequence[Event], index: int) -> bool:
     earlier = (ordered[i] for i in reversed(range(index)))
     kinds = ("epoch.serving", "game_day.started", "game_day.failed", "game_day.cancelled")
     return next((event.kind for event in earlier if event.kind in kinds), None) == "game_day.started"
+
+
+def _add_missing_openings(ordered: Sequence[Event]) -> Iterator[Event]:
+    """Insert ``epoch.opened`` before the first vote of an election that lacks it.
+
+    The agent that opened the epoch cannot record that if it has lost etcd's response, or has failed itself.
+    """
+    explained = {e.epoch for e in ordered if e.kind in (*_OPENING_KINDS, "cluster.created", "upgrade.committed")}
+    serving_epoch = math.inf
+    for event in ordered:
+        if event.kind == "epoch.serving":
+            serving_epoch = event.epoch
+        elif event.kind in DEMOTION_KINDS:
+            serving_epoch = math.inf
+        elif event.kind == "election.joined" and event.epoch > serving_epoch and event.epoch not in explained:
+            explained.add(event.epoch)
+            yield replace(event, source="an agent", kind="epoch.opened", rule=None, detail={"reason": "not recorded"})
+        yield event
 
 
 def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | None, int, int]]:

@@ -35,6 +35,14 @@ def test_history_spans_detection_to_rejoin() -> None:
     assert [line.source for line in history.entries if line.kind == "election.joined"] == ["n2"]
 
 
+def test_failover_is_found_although_no_agent_has_recorded_the_new_epoch() -> None:
+    events = [e for e in failover(0, "n1", "n2", 2) if e.kind != "epoch.opened"]
+    (history,) = find_failovers([CREATED, SERVING, *events])
+    assert (history.old_primary, history.new_primary, history.epoch, history.serving_ms) == ("n1", "n2", 2, 190)
+    assert [e.message for e in history.entries if e.kind == "epoch.opened"] == ["opened epoch 2: not recorded"]
+    assert find_failovers(events) == (), "the earlier events were trimmed"
+
+
 def test_interval_between_steps_is_unchanged_when_an_earlier_event_is_stored_late() -> None:
     def delay(original: Event, delay_us: int) -> Event:
         return replace(original, timestamp=HlcTimestamp(int(original.at_ms) * 1000 + delay_us))
