@@ -43,8 +43,8 @@ class PoolerEnvironment:
     pool_size: int
     max_sessions: int
     client_limit: int
-    primary_socket: tuple[str, Path] | None = None
-    """The primary's node name and socket directory, if poolers should connect through its Unix socket."""
+    primary_socket: Path | None = None
+    """The primary's socket directory, if PgBouncer should use it. Holdfast finds it by itself."""
     scram_secret: str | None = None
     """The application's stored secret. With the password instead, PgBouncer may derive keys at each login."""
 
@@ -222,8 +222,6 @@ class PoolerLauncher:
         }
         if workers > 1:
             changes["workers"] = workers
-        if pooler_env.primary_socket is not None:
-            changes["server_sockets"] = dict([pooler_env.primary_socket])
         settings = settings.model_copy(update={"proxy": settings.proxy.model_copy(update=changes)})
         config = directory / "proxy.toml"
         config.write_text(to_toml(settings, "Benchmark proxy"))
@@ -236,7 +234,7 @@ class PoolerLauncher:
         users.touch(0o600)
         secret = pooler_env.scram_secret or pooler_env.cluster.layout.read_secret("app")
         users.write_text(f'"{APP_USER}" "{secret}"\n')
-        host = LOOPBACK if pooler_env.primary_socket is None else pooler_env.primary_socket[1]
+        host = pooler_env.primary_socket or LOOPBACK
         config.write_text(
             f"[databases]\n{APP_DATABASE} = host={host} port={pooler_env.primary_port} dbname={APP_DATABASE}\n\n"
             f"[pgbouncer]\nlisten_addr = {LOOPBACK}\nlisten_port = {port}\nunix_socket_dir =\n"

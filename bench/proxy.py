@@ -137,7 +137,6 @@ def parse_args() -> argparse.Namespace:
     add("--previous", type=Path, help="compiled src directory of another revision, to which all ratios then refer")
     add("--pooling", choices=POOLING, default="session", help="pool mode [session]")
     add("--pool-size", type=int, default=16, help="server connections with transaction pooling")
-    add("--sockets", action="store_true", help="connect to the server by Unix socket (Holdfast and PgBouncer)")
     add("--sessions-max", type=int, default=128, help="server connections with session pooling")
     add("--scale", type=int, default=10, help="pgbench scale factor")
     add("--rounds", type=int, default=7)
@@ -215,7 +214,7 @@ async def main() -> None:
         ) as cluster:
             leader = await wait_for_primary(cluster)
             primary_port = (await cluster.node_records())[leader].postgres_port
-            primary_socket = (leader, cluster.layout.socket_dir(cluster.file, leader)) if arguments.sockets else None
+            primary_socket = cluster.layout.socket_dir(cluster.file, leader)
             client_limit = max([arguments.idle, *arguments.clients]) + 100
             sizes = arguments.pool_size, arguments.sessions_max, client_limit
             pooler_env = PoolerEnvironment(cluster, primary_port, scratch, *sizes, primary_socket)

@@ -47,6 +47,7 @@ OTHER_RECORDS = frozenset({
     "AbsentAnswers", "BackendWaits", "BackupRequest", "CatalogVersion", "CertificateCheck", "ClientTrust",
     "ConnectionShortage", "HbaRule", "InterruptedCommits", "LoginCheck", "LoginCheckResult", "Md5Check", "PeerReply",
     "PeerRequest", "Policy", "ProxyBackends", "QuorumProgress", "ReplicationProgress", "RoleAccess", "RoleLookup",
+    "ServerSocket", "SocketLogin",
 })  # fmt: skip
 """Types that are stored or exchanged, but are no `JsonRecord`."""
 

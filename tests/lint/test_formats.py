@@ -18,6 +18,7 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_max_list_kib": "It has a default in 0.3.0, and this version ignores it.",
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
+    "ProxySettings.proxy.server_sockets": "The same.",
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 

@@ -20,7 +20,14 @@ from holdfast.core.model.outcome import OutcomeResult
 from holdfast.core.model.proxy_backends import ProxyBackends
 from holdfast.core.model.region import RegionReport, RegionRequest
 from holdfast.core.model.replication_progress import ReplicationProgress
-from holdfast.core.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
+from holdfast.core.model.role_lookup import (
+    ClientTrust,
+    LoginCheck,
+    LoginCheckResult,
+    RoleLookup,
+    ServerSocket,
+    SocketLogin,
+)
 from holdfast.core.model.server_activity import ServerActivity
 from holdfast.core.model.server_profile import ServerProfile
 from holdfast.core.model.topology import ClusterTopology
@@ -74,6 +81,11 @@ OPERATIONS: Final = {
         "Check a client's certificate or MD5 response. Internal to the proxies, which use `api.auth_token_file`.",
         request=LoginCheck,
         response=LoginCheckResult,
+    ),
+    "POST /role/socket": Operation(
+        "Return the Unix socket if a login may use it. Internal to the proxies, which use `api.auth_token_file`.",
+        request=SocketLogin,
+        response=ServerSocket,
     ),
     "GET /role/trust": Operation(
         "Return the CAs and revocation lists for clients. Internal to the proxies, which use `api.auth_token_file`.",

@@ -7,6 +7,7 @@ import json
 import math
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Final
 
 from aiohttp import web
@@ -17,23 +18,29 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError, Postgr
 from holdfast.core.model.role_lookup import (
     CHECK_PATH,
     ROLE_PATH,
+    SOCKET_PATH,
     TRUST_PATH,
     CertificateCheck,
     ClientTrust,
     HbaRule,
+    LoginAttempt,
     LoginCheck,
     LoginCheckResult,
     RoleAccess,
     RoleLookup,
+    ServerSocket,
+    SocketLogin,
+    requires_only_scram,
 )
 from holdfast.core.model.role_version import DATABASE_STATE_SQL, build_role_state_sql
 from holdfast.core.pgwire.md5 import compute_md5_response, is_md5_secret
 from holdfast.postgres.authentication import (
+    ALL_RULES_QUERY,
     IS_PRIVILEGED_SQL,
-    RULES_QUERY,
     build_hba_rules,
     is_mapped,
     read_client_trust,
+    read_socket,
 )
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
@@ -69,7 +76,7 @@ Large defaults count as such without being read, because any role can make its o
 Before PostgreSQL 18, that also applies to its password, which then counts as absent.
 """
 _LOOKUP_QUERY: Final = f"""
-SELECT * FROM (SELECT coalesce(json_agg(rule)::text, '[]') FROM ({RULES_QUERY}) rule) rules
+SELECT * FROM (SELECT coalesce(json_agg(rule)::text, '[]') FROM ({ALL_RULES_QUERY}) rule) rules
   LEFT JOIN ({_ROLE_QUERY}) wanted ON true
 """
 """One statement, because every login waits for it."""
@@ -94,13 +101,13 @@ class RoleReader:
         self._has_stateless_libraries = False
 
     async def read(self, name: str) -> RoleLookup:
-        """Return the role's credentials and the rules. Raises `PostgresError`."""
+        """Return the role's credentials and the rules for TCP. Raises `PostgresError`."""
         session = self._get_session()
         query = _LOOKUP_QUERY.replace(_ROLE_STATE, build_role_state_sql(await session.read_major()))
         (row,) = await session.fetch(query, (name,))
         rules_json, secret, until_s, member_of, denied, closed, *versions = row
         role_id, role_state, database_states, configuration_time, catalog_version = versions
-        rules = self._parse_rules(rules_json)
+        rules = tuple(rule for rule in self._parse_rules(rules_json) if rule.type != "local")
         access = RoleAccess(
             member_of=member_of or (),
             denied_databases=denied or (),
@@ -143,6 +150,15 @@ class RoleReader:
             self._has_stateless_libraries = libraries <= _STATELESS_LIBRARIES
             self._configuration_time = configuration_time
         return f"{configuration_time} {catalog_version} {role_state}" if self._has_stateless_libraries else None
+
+    async def find_socket(self, login: SocketLogin) -> ServerSocket:
+        """Return the socket if the login needs a SCRAM password both there and over TCP. Raises `PostgresError`."""
+        member_of = (await self.read(login.role)).access.member_of
+        attempt = LoginAttempt(None, login.role, login.database, member_of, login.is_encrypted)
+        attempts = [replace(attempt, is_local=True), *(replace(attempt, host=host) for host in login.hosts)]
+        if not member_of or not all(requires_only_scram(self._rules, each) for each in attempts):
+            return ServerSocket()
+        return await read_socket(self._get_session(), needs_tls=login.is_encrypted)
 
     async def read_trust(self, known_digest: str = "") -> ClientTrust:
         """Return the CAs and revocation lists, without their text if the caller has it. Raises `PostgresError`."""
@@ -200,8 +216,16 @@ class RoleReader:
                 raise ConfigurationError("the request must have a role and a proof") from None
             return await self.check(body)
 
+        async def find_socket(request: web.Request) -> BaseModel:
+            try:
+                login = SocketLogin.model_validate_json(await request.read())
+            except ValidationError:
+                raise ConfigurationError("the request must have a role, a database, hosts and is_encrypted") from None
+            return await self.find_socket(login)
+
         return [
             _build_route("GET", ROLE_PATH, read),
+            _build_route("POST", SOCKET_PATH, find_socket),
             _build_route("POST", CHECK_PATH, check),
             _build_route("GET", TRUST_PATH, lambda request: self.read_trust(request.query.get("known", ""))),
         ]

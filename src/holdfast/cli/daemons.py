@@ -74,11 +74,12 @@ def _report_removed_settings(text: str) -> None:
     from holdfast.core.config.overrides import PREFIX
     from holdfast.core.config.removed_settings import describe_removed_settings
 
-    prefix = f"{PREFIX}TIMEOUTS__"
-    names = {name.removeprefix(prefix).lower() for name in os.environ if name.startswith(prefix)}
-    names.update(tomllib.loads(text).get("timeouts", ()))
-    for message in describe_removed_settings("timeouts", names):
-        click.echo(f"WARNING: {message}", err=True)
+    for section in ("timeouts", "proxy"):
+        prefix = f"{PREFIX}{section.upper()}__"
+        names = {name.removeprefix(prefix).lower() for name in os.environ if name.startswith(prefix)}
+        names.update(tomllib.loads(text).get(section, ()))
+        for message in describe_removed_settings(section, names):
+            click.echo(f"WARNING: {message}", err=True)
 
 
 def configure_logs(**context: str) -> None:

@@ -19,21 +19,25 @@ from psycopg.errors import InvalidRegularExpression
 
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.hba import split_records
-from holdfast.core.model.role_lookup import ClientTrust, HbaRule
+from holdfast.core.model.role_lookup import ClientTrust, HbaRule, ServerSocket
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.config_files import ConfigReader
+from holdfast.postgres.process import PidFile
+from holdfast.postgres.session import SuperuserSession
 from holdfast.system.threads import run_in_thread
 
 Fetch = Callable[[str, Sequence[Any]], Awaitable[list[tuple[Any, ...]]]]
 """Function that runs a statement with parameters as a superuser, and returns its rows."""
 
-RULES_QUERY: Final = """
+ALL_RULES_QUERY: Final = """
 SELECT line_number, type, database, user_name, address, netmask, auth_method, options,
        CASE WHEN 'clientcert=verify-full' = ANY (options)
             THEN pg_read_binary_file(coalesce(to_jsonb(r) ->> 'file_name', current_setting('hba_file'))) END
-  FROM pg_hba_file_rules r WHERE type IS DISTINCT FROM 'local'
+  FROM pg_hba_file_rules r
 """
 """The view omits the option clientname, so the file is needed too. The column file_name exists since version 16."""
+RULES_QUERY: Final = f"{ALL_RULES_QUERY} WHERE type IS DISTINCT FROM 'local'"
+"""The rules for TCP connections."""
 IS_PRIVILEGED_SQL: Final = f"""EXISTS (
 SELECT FROM pg_authid p WHERE pg_has_role(r.oid, p.oid, 'MEMBER')
    AND (p.rolsuper OR p.rolcreaterole AND current_setting('server_version_num')::int < 160000 OR p.rolname IN
@@ -45,6 +49,14 @@ _TRUST_QUERY: Final = """
 SELECT current_setting('data_directory'), current_setting('ssl_ca_file'), current_setting('ssl_crl_file'),
        current_setting('ssl_crl_dir')
 """
+_HAS_RELOADED_QUERY: Final = "SELECT pg_conf_load_time() > backend_start FROM pg_stat_get_activity(pg_backend_pid())"
+_SOCKET_QUERY: Final = f"""
+SELECT current_setting('data_directory'), current_setting('unix_socket_directories'), current_setting('hba_file'),
+       extract(epoch FROM pg_conf_load_time())::float8
+ WHERE (current_setting('ssl')::bool OR NOT %s) AND NOT EXISTS (SELECT FROM pg_hba_file_rules WHERE type IS NULL)
+   AND NOT ({_HAS_RELOADED_QUERY})
+"""
+"""A server does not load a file with an invalid line."""
 _IDENT_QUERY: Final = "SELECT current_setting('ident_file'), current_setting('server_version_num')::int >= 160000"
 _MATCH_QUERY: Final = """
 SELECT regexp_match(name COLLATE "C", pattern)
@@ -109,6 +121,26 @@ def _identify_directory(options: Sequence[str]) -> str:
     # A digest of the password would allow guessing it.
     public = [option for option in options if option.startswith("ldap") and not option.startswith("ldapbindpasswd=")]
     return hashlib.sha256("\0".join(public).encode()).hexdigest()
+
+
+async def read_socket(session: SuperuserSession, *, needs_tls: bool) -> ServerSocket:
+    """Return the server's socket, unless it may apply other rules than its file has. Raises `PostgresError`."""
+    # An idle backend reloads only at its next statement. A new one inherits the postmaster's time.
+    if await session.fetch(_HAS_RELOADED_QUERY) == [(True,)]:
+        await session.disconnect()
+    rows = await session.fetch(_SOCKET_QUERY, (needs_tls,))
+    try:
+        return await run_in_thread(_find_socket, *rows[0]) if rows else ServerSocket()
+    except OSError as error:
+        raise PostgresError(f"could not examine the server's files: {error}") from error
+
+
+def _find_socket(data_dir: str, socket_dir: str, hba_file: str, loaded_at_s: float) -> ServerSocket:
+    pid_file = PidFile.read(Path(data_dir))
+    if pid_file is None or Path(hba_file).stat().st_ctime > loaded_at_s:
+        return ServerSocket()
+    # PostgreSQL runs only as the owner of its data directory.
+    return ServerSocket(directory=socket_dir, pid=pid_file.pid, uid=Path(data_dir).stat().st_uid)
 
 
 async def read_client_trust(fetch: Fetch) -> ClientTrust:

@@ -348,6 +348,11 @@ class SuperuserSession:
     aclose = close
     """Name that `contextlib.aclosing` calls."""
 
+    async def disconnect(self) -> None:
+        """Close the connection between two statements, so that the next one gets a new backend."""
+        async with self._lock:
+            await self._close()
+
     async def _close(self) -> None:
         connection = self._connection
         self._connection = None

@@ -48,7 +48,6 @@ REPORTED_SESSIONS_MAX: Final = 20
 _CLUSTER_SETTINGS: Final = (
     "agent_token_file",
     "auth_token_file",
-    "server_sockets",
     "server_tls_mode",
     "server_tls_ca_file",
 )

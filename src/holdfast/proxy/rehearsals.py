@@ -87,7 +87,7 @@ class ProxyRehearsals:
         self._refused_addresses.pop(name, None)
         # On another network, PostgreSQL sees another address than its agent does.
         is_same_path = parse_address(record.api_url)[0] == record.postgres_host
-        if not lookup.caller_address or not is_same_path or name in self._get_settings().proxy.server_sockets:
+        if not lookup.caller_address or not is_same_path:
             return
         address = ip_address(lookup.caller_address.removeprefix("::ffff:"))
         if not may_admit_host(lookup.hba_rules, address, is_encrypted=self._routing.server_tls is not None):

@@ -60,6 +60,7 @@ from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.error_counter import ErrorCounter
 from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactMonitor
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommitLog
+from holdfast.proxy.endpoint.local_sockets import LocalSockets
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
@@ -132,6 +133,8 @@ class Proxy:
         self.group = group or WorkerGroup()
         self.users = users
         self.routing = Routing(settings.cluster.name)
+        self._local_sockets = LocalSockets(self.routing)
+        self.routing.open_socket = self._local_sockets.open
         self.errors = ErrorCounter(lambda: {db.name: db.stats.transactions + db.routed_count for db in self.databases})
         spans = create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name)
         self.observer = StatementObserver(spans, self.errors)
@@ -476,6 +479,7 @@ class Proxy:
             await endpoint.auth_query.close()
         await cancel_and_wait(*self._cancel_tasks)
         await self._backend_waits.close()
+        await self._local_sockets.close()
         await _cancel_task(self._watch_task)
         await _cancel_task(self._close_idle_task)
         await self._holds.close()
@@ -808,7 +812,9 @@ class Proxy:
         self.uses_trust_auth = proxy.auth_type == "trust"
         self.observer.configure(proxy.slow_query_ms, self.group.divide(proxy.max_traced_statements_per_s))
         self.requires_tls = proxy.tls_mode in ("require", "verify-ca")
-        return self.routing.configure_transport(proxy.server_sockets, server_tls)
+        has_changed = server_tls != self.routing.server_tls
+        self.routing.server_tls = server_tls
+        return has_changed
 
     def is_healthy(self) -> bool:
         """Return whether the primary is reachable, or was so recently that held statements have not timed out yet.

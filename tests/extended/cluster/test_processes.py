@@ -184,7 +184,7 @@ async def test_restarted_processes_find_primary_whose_agent_is_down(cluster: Loc
             await cluster.wait_until_proxy_ready()
         async with asyncio.timeout(TIMEOUT_S), await connect(cluster.write_dsn) as connection:
             await connection.execute("CREATE TABLE IF NOT EXISTS found_again (id int)")
-            cursor = await connection.execute("SELECT inet_server_port()")
+            cursor = await connection.execute("SELECT current_setting('port')::int")
             assert await cursor.fetchone() == (cluster.file.ports.nodes[leader].postgres,)
         async with asyncio.timeout(TIMEOUT_S):
             while await status_at(cluster, other_node(cluster, leader), "/replica") != 200:  # noqa: ASYNC110

@@ -24,6 +24,8 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed"),
 ]
 # The start takes longer than four checks.
+PROXY_ADDRESS = "SELECT coalesce(host(inet_client_addr()), current_setting('listen_addresses'))"
+"""The proxy on the server's own host uses the Unix socket."""
 RESTART_SLOWLY = """cd /run/systemd/system; mkdir -p holdfast-proxy.service.d
 echo '[Service]
 ExecStartPre=sleep 6' > holdfast-proxy.service.d/a.conf
@@ -50,7 +52,7 @@ async def dsn(cluster: HostCluster) -> AsyncIterator[str]:
 
 
 async def find_proxy(cluster: HostCluster, connection: ClosableConnection) -> Host:
-    row = await (await connection.execute("SELECT host(inet_client_addr())")).fetchone()
+    row = await (await connection.execute(PROXY_ADDRESS)).fetchone()
     return next(host for host in cluster.hosts.values() if row == (host.address,))
 
 
@@ -68,7 +70,7 @@ async def test_restart_aborts_no_transaction_and_power_loss_releases_clients(clu
         host = await find_proxy(cluster, connection)
         stop = asyncio.create_task(asyncio.to_thread(host.run, "systemctl stop holdfast-proxy"))
         await connection.execute("SELECT pg_sleep(8)")  # longer than four checks
-        assert await fetch(dsn, "SELECT host(inet_client_addr())") != [(host.address,)]
+        assert await fetch(dsn, PROXY_ADDRESS) != [(host.address,)]
     await stop
     await asyncio.to_thread(host.run, "systemctl start holdfast-proxy")
 

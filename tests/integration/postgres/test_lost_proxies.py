@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 
 import pytest
 
@@ -73,3 +74,22 @@ async def test_only_sessions_of_a_silent_proxy_outside_a_commit_are_ended(lab: L
     assert await (await direct.execute("SELECT n FROM t")).fetchall() == [(1,)]
     await direct.execute("SELECT pg_cancel_backend(%s)", (pids[2],))
     await statements
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_session_on_the_unix_socket_is_ended_only_for_a_local_proxy(lab: Lab, is_local: bool) -> None:
+    primary = await lab.primary()
+    session = primary.instance.new_session()
+    ended: list[int] = []
+    async with aclosing(session):
+        ((pid, address),) = await session.fetch("SELECT pg_backend_pid(), inet_client_addr()")
+        assert address is None
+        cache = DcsCache(MemoryDcs("main"), KEYS, lambda: None)
+        cache.connected = True
+        cache.proxy_epochs[f"{KEYS.proxy_epoch(derive_process_id('secret'))}/1"] = 1
+        service = LostProxyService(cache, primary.instance, lambda _, count: ended.append(count), 0)
+        service.accept(ProxyBackends(secret="secret", pids=frozenset({pid})), "192.0.2.1", is_local=is_local)
+        cache.proxy_epochs.clear()
+        for _ in range(2):
+            await service.check(1)
+    assert sum(ended) == is_local

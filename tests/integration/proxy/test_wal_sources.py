@@ -149,7 +149,7 @@ async def test_read_leaves_a_standby_whose_agent_alone_is_reachable(
     async with await pair.cluster.connect(options=AUTO) as connection:
         await wait_for_standby_read(pair, connection)
         replica = get_replica(pair)
-        replica.sampler.target = replace(replica.target, port=free_port(), socket_dir="")
+        replica.sampler.target = replace(replica.target, port=free_port())
         with ExitStack() as stack:
             query = "select pid from pg_stat_activity where datname = 'app'"
             for (pid,) in await asyncio.to_thread(pair.n2.query, query):

@@ -71,12 +71,13 @@ class Site:
         return server
 
     def configure(self, *rules: str, ident: str = IDENT) -> None:
-        """Replace the rules and maps, and reload. Other roles use SCRAM."""
+        """Replace the rules and maps, and reload. Other roles use SCRAM, also on the Unix socket."""
         if any(" ldap " in rule for rule in rules) and not self.primary.query(_LDAP_SUPPORT_QUERY):
             pytest.skip("PostgreSQL was built without LDAP")
-        own = "local all all trust", "host replication postgres all trust"
+        own = "local all postgres trust", "host replication postgres all trust"
+        general = "host all all all scram-sha-256", "local all all scram-sha-256"
         for server in self.servers:
-            (server.data / "pg_hba.conf").write_text("\n".join([*own, *rules, "host all all all scram-sha-256\n"]))
+            (server.data / "pg_hba.conf").write_text("\n".join([*own, *rules, *general, ""]))
             (server.data / "pg_ident.conf").write_text(ident)
             assert server.query("select line_number, error from pg_hba_file_rules where type is null") == []
         self.reload()
@@ -139,7 +140,6 @@ class Logins:
             "server_tls_mode": "verify-full",
             "server_tls_ca_file": tls.ca_file,
             "server_tls_cert_file": self.site.proxy_certificate,
-            "server_sockets": {"n1": self.site.home},  # where the server trusts every role
         }
         settings = self.cluster.settings(**values | overrides)
         self.cluster.proxy = proxy = Proxy(settings, self.cluster.dcs, UserRegistry.from_settings(settings.proxy))

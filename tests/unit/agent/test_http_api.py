@@ -47,6 +47,7 @@ RETURNS_DATA = {
     "/worker",
     "/role",
     "/role/check",
+    "/role/socket",
     "/role/trust",
     "/lost/file",
     "/policy-copy",

@@ -1,4 +1,4 @@
-"""Records, files and commands that still contain what version 0.3.0 had for prewarming."""
+"""Records, files and commands that still contain what version 0.3.0 had for prewarming and for sockets."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.cli import main
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.config.settings import ListenerSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
@@ -50,6 +51,12 @@ def test_declaration_changes_only_the_remaining_settings() -> None:
 
 def test_removed_timeout_is_ignored() -> None:
     assert Timeouts.model_validate({"prewarm_timeout_ms": 1, "stop_timeout_ms": 500}) == Timeouts(stop_timeout_ms=500)
+
+
+def test_removed_socket_directories_are_ignored() -> None:
+    values = {"write_port": 6432, "read_port": 6433, "users_file": "/users"}
+    with_sockets = {**values, "server_sockets": {"n1": "/run/postgresql"}}
+    assert ListenerSettings.model_validate(with_sockets) == ListenerSettings.model_validate(values)
 
 
 def test_command_refuses_a_removed_setting_and_names_the_alternative() -> None:

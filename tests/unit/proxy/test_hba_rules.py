@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from holdfast.core.model.role_lookup import HbaRule, LoginAttempt, select_hba_rule
+from holdfast.core.model.role_lookup import HbaRule, LoginAttempt, requires_only_scram, select_hba_rule
 
 ADMIT = "host all all 0.0.0.0/0 scram-sha-256"
 DATABASE = "d" * 63
@@ -51,3 +51,23 @@ def parse_rule(text: str) -> HbaRule:
 def test_first_matching_rule_decides_and_doubt_refuses(rules: list[str], is_admitted: bool) -> None:
     attempt = LoginAttempt(ip_address("10.1.2.3"), "alice", DATABASE + "cut", frozenset({"alice", "staff"}), False)
     assert isinstance(select_hba_rule(tuple(map(parse_rule, rules)), attempt), HbaRule) == is_admitted
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_local", "is_expected"),
+    [
+        ([ADMIT], False, True),
+        ([ADMIT], True, False),
+        (["local all all - scram-sha-256"], True, True),
+        (["local all all - scram-sha-256"], False, False),
+        (["local all all - peer", ADMIT], False, True),
+        (["local all /^a - trust", "local all all - scram-sha-256"], True, False),
+        (["local all /^a - scram-sha-256"], True, False),
+        (["host all all example.com scram-sha-256", ADMIT], False, True),
+        (["host all all example.com ldap", ADMIT], False, False),
+        (["hostssl all +staff 10.0.0.0/8 scram-sha-256 clientcert=verify-ca", ADMIT], False, False),
+    ],
+)
+def test_only_scram_is_required_if_no_other_rule_may_apply(rules: list[str], is_local: bool, is_expected: bool) -> None:
+    attempt = LoginAttempt(ip_address("10.1.2.3"), "alice", "d", frozenset({"alice", "staff"}), True, is_local=is_local)
+    assert requires_only_scram(tuple(map(parse_rule, rules)), attempt) == is_expected

@@ -11,6 +11,7 @@ _AUTOPREWARM: Final = "use the ramp and PostgreSQL's autoprewarm; see `holdfast 
 REMOVED_SETTINGS: Final = {
     "policy.prewarm_max_list_kib": _AUTOPREWARM,
     "policy.prewarm_mib_per_s": _AUTOPREWARM,
+    "proxy.server_sockets": "the proxy finds the socket of a local server itself; see `holdfast manual admin/pooling`",
     "timeouts.prewarm_timeout_ms": _AUTOPREWARM,
 }
 """The alternative to each setting, by section and name. No guarantee may depend on one of them."""

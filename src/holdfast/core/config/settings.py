@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_va
 
 from holdfast.core.config.extension import Extensible, add_sections, list_feature_settings
 from holdfast.core.config.overrides import SettingPath, apply_overrides
+from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.validation import (
@@ -520,8 +521,6 @@ class ListenerSettings(ListeningSection):
     upgrade_config_file: Path | None = None
     """Proxy configuration file of the target cluster of a major upgrade, to which this proxy moves its clients at the
     cutover. The setting and the file are read when an upgrade needs them, without a reload."""
-    server_sockets: dict[str, Path] = Field({})
-    """Unix socket directories of local servers, by node. TCP is used if the socket is unavailable."""
     admin_users: tuple[str, ...] = ()
     """Users with full access to the admin console (database `pgbouncer`)."""
     stats_users: tuple[str, ...] = ()
@@ -553,6 +552,11 @@ class ListenerSettings(ListeningSection):
     presented their own. It enables the HBA method `cert` and the option `clientcert`."""
     server_tls_key_file: Path | None = None
     """Private key of that certificate. Default: the certificate's file."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("proxy", values)
 
     @field_validator("proxy_protocol_networks")
     @classmethod

@@ -9,14 +9,15 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from pydantic import BaseModel, Field, IPvAnyNetwork
+from pydantic import BaseModel, Field, IPvAnyAddress, IPvAnyNetwork
 
 from holdfast.core.model.role_version import RoleVersion
 
 ROLE_PATH: Final = "/role"
 CHECK_PATH: Final = "/role/check"
 TRUST_PATH: Final = "/role/trust"
-LOGIN_PATHS: Final = (ROLE_PATH, CHECK_PATH, TRUST_PATH)
+SOCKET_PATH: Final = "/role/socket"
+LOGIN_PATHS: Final = (ROLE_PATH, CHECK_PATH, TRUST_PATH, SOCKET_PATH)
 """The routes that accept the token in ``api.auth_token_file``."""
 NAME_BYTES_MAX: Final = 63
 """Length to which PostgreSQL truncates the names in a startup message."""
@@ -27,7 +28,7 @@ _CLEARTEXT_METHODS: Final = frozenset({"ldap", "password", "pam", "radius", "bsd
 
 
 class HbaRule(BaseModel, frozen=True):
-    """A rule for TCP connections from the view `pg_hba_file_rules`. ``networks`` is null for a host name."""
+    """A rule from the view `pg_hba_file_rules`. ``networks`` is null for a host name, and for the type ``local``."""
 
     line: int
     type: str
@@ -123,6 +124,23 @@ class LoginCheckResult(BaseModel, frozen=True):
     md5_secret: str | None = Field(default=None, repr=False)
 
 
+class SocketLogin(BaseModel, frozen=True):
+    """A login of a proxy on the server's host. ``hosts`` and ``is_encrypted`` describe it as it would be over TCP."""
+
+    role: str = Field(pattern=r"^[^\x00]+$")
+    database: str
+    hosts: tuple[IPvAnyAddress, ...] = Field(min_length=1)
+    is_encrypted: bool
+
+
+class ServerSocket(BaseModel, frozen=True):
+    """The directory of a server's Unix socket, and its postmaster. ``directory`` is empty if the login needs TCP."""
+
+    directory: str = ""
+    pid: int = 0
+    uid: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class HbaRefusal:
     """The reason why no rule admits a client. If ``is_unsupported``, PostgreSQL itself might admit it."""
@@ -142,6 +160,8 @@ class LoginAttempt:
     is_encrypted: bool
     is_physical_replication: bool = False
     has_md5_secret: bool = False
+    is_local: bool = False
+    """True for a connection through the Unix socket."""
 
 
 def truncate_name(name: str) -> str:
@@ -212,6 +232,17 @@ def is_checked_by_directory(rules: tuple[HbaRule, ...], attempt: LoginAttempt, d
     return directories == {directory}
 
 
+def requires_only_scram(rules: tuple[HbaRule, ...], attempt: LoginAttempt) -> bool:
+    """Return True if the server certainly admits the connection with a SCRAM password, and only with that."""
+    for rule in rules:
+        matches = _match_rule(rule, attempt)
+        if matches is not False and (rule.method != "scram-sha-256" or rule.needs_certificate):
+            return False
+        if matches:
+            return True
+    return False
+
+
 def may_admit_host(rules: tuple[HbaRule, ...], host: IPv4Address | IPv6Address, *, is_encrypted: bool) -> bool:
     """Return False if the rules certainly admit no application from ``host``."""
     types = "host", "hostnogssenc", "hostssl" if is_encrypted else "hostnossl"
@@ -235,9 +266,11 @@ def may_apply_to_role(rule: HbaRule, user: str, member_of: frozenset[str]) -> bo
 def _match_rule(rule: HbaRule, attempt: LoginAttempt) -> bool | None:
     """Return whether the rule applies, or None if that is unknown."""
     host = attempt.host
+    tcp_types = "host", "hostnogssenc", "hostssl" if attempt.is_encrypted else "hostnossl"
+    is_in_networks = None if rule.networks is None or host is None else any(host in net for net in rule.networks)
     conditions = (
-        rule.type in ("host", "hostnogssenc", "hostssl" if attempt.is_encrypted else "hostnossl"),
-        None if rule.networks is None or host is None else any(host in network for network in rule.networks),
+        rule.type == "local" if attempt.is_local else rule.type in tcp_types,
+        attempt.is_local or is_in_networks,
         _match_any({_match_database(entry, attempt) for entry in rule.databases}),
         _match_any({_match_user(entry, attempt) for entry in rule.users}),
     )

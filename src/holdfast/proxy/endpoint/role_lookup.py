@@ -126,7 +126,7 @@ class RoleLookupClient:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         headers = {"Authorization": f"Bearer {token}"}
         method = "GET" if request.body is None else "POST"
-        body = None if request.body is None else request.body.model_dump()
+        body = None if request.body is None else request.body.model_dump(mode="json")
         url = build_api_url(url, request.path)
         async with (
             Wait(timeout_s),

@@ -10,9 +10,11 @@ import asyncio
 import fcntl
 import socket
 import ssl
+import struct
 import termios
 from array import array
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Protocol
 
 import structlog
@@ -28,6 +30,8 @@ ACCEPT_BATCH_SIZE: Final = 2
 """Connections accepted per event. It is small because logins cost more than statements."""
 ACCEPT_PAUSE_S: Final = 0.05
 """Longest pause in accepting while there is no free file descriptor or too many clients are authenticating."""
+_PEER_CREDENTIALS: Final = struct.Struct("iII")
+"""The PID, user and group in `struct ucred`."""
 _NO_EXTRA_INFO: Final[dict[str, Any]] = {}
 """Shared, because the base class would otherwise allocate a dictionary for each connection."""
 
@@ -162,16 +166,17 @@ class SocketListener:
 def _noop_handler(mask: int) -> None: ...
 
 
-def connect_unix(path: str) -> socket.socket | None:
-    """Connect to a Unix socket. Return None if there is no listener or its backlog is full."""
+def connect_unix(path: str, pid: int, uid: int) -> socket.socket | None:
+    """Connect to a Unix socket. Return None unless this process of this user listens, or if its backlog is full."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
+    with suppress(OSError):
         sock.setblocking(False)
         sock.connect(path)  # succeeds or fails immediately; see unix(7)
-    except OSError:
-        sock.close()
-        return None
-    return sock
+        credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+        if _PEER_CREDENTIALS.unpack(credentials)[:2] == (pid, uid):
+            return sock
+    sock.close()
+    return None
 
 
 async def connect(host: str, port: int) -> socket.socket:

@@ -13,7 +13,6 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, Protocol, cast
 
@@ -35,7 +34,7 @@ from holdfast.proxy.errors import build_directory_mismatch_error
 from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
 from holdfast.proxy.net.limits import WRITE_BUFFER_BYTES
 from holdfast.proxy.net.reactor import Reactor
-from holdfast.proxy.net.streams import SocketTransport, connect, connect_unix
+from holdfast.proxy.net.streams import SocketTransport, connect
 from holdfast.proxy.net.tls import get_channel_binding_data, negotiate_server_tls
 from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
 from holdfast.proxy.pool.users import KeysMissingError, ServerCredentials, UserRegistry
@@ -167,6 +166,10 @@ class CredentialsRefusedError(ServerNotReadyError):
         self.report = report
 
 
+class _SocketRulesChangedError(Exception):
+    """The server has not authenticated a connection through its Unix socket with SCRAM, as its agent expected."""
+
+
 class ServerHandler(Protocol):
     """The current user of a server connection."""
 
@@ -181,9 +184,11 @@ class ServerHandler(Protocol):
 class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     """A connection that is being set up (`log_in`, `check_connection`) or is attached to one `ServerHandler`."""
 
-    def __init__(self, target: ServerTarget) -> None:
+    def __init__(self, target: ServerTarget, *, needs_scram: bool = False) -> None:
         super().__init__()
         self.target = target
+        self._needs_scram = needs_scram
+        """True until the server has proved that it knows the SCRAM secret, if no other method is acceptable."""
         self.user = self.database = ""
         self.is_walsender = False
         self.is_logical_walsender = False
@@ -414,6 +419,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 return
             if kind == m.ERROR:
                 report = m.read_error_report(body)
+                if self._needs_scram and not self.is_accepted and report.sqlstate == "28000":
+                    raise _SocketRulesChangedError
                 if report.sqlstate == _TOO_MANY_CONNECTIONS:
                     raise ServerFullError(report, self)
                 if report.sqlstate in TRANSIENT_SQLSTATES:
@@ -440,8 +447,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         tls = self.target.tls
         is_verified = tls is not None and tls.mode.startswith("verify")
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
-        if sock is None or sock.family == socket.AF_UNIX:  # opened before the password was known
-            raise ServerNotReadyError("LDAP logins need a TCP connection")
+        if sock is None:
+            raise ServerNotReadyError("the server closed the connection")
         if not is_verified and not ip_address(sock.getpeername()[0]).is_loopback:
             text = "the proxy does not send an LDAP password to a server without verified TLS"
             raise ServerRefusedError(m.fatal("28000", text, hint='Set proxy.server_tls_mode to "verify-full".'))
@@ -453,6 +460,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self, body: bytes, scram: ScramClient, user: str, users: UserRegistry, credentials: ServerCredentials
     ) -> None:
         (code,) = struct.unpack_from("!I", body)
+        if self._needs_scram and code not in (m.AUTH_SASL, m.AUTH_SASL_CONTINUE, m.AUTH_SASL_FINAL):
+            raise _SocketRulesChangedError
         self.awaits_directory = False
         self.is_accepted = True
         self.has_sent_proof |= code != m.AUTH_OK
@@ -465,6 +474,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 self.write(m.message(m.PASSWORD, scram.build_client_final(keys)))
             elif code == m.AUTH_SASL_FINAL:
                 scram.verify_server_final(body[4:])
+                self._needs_scram = False
             elif code == m.AUTH_MD5 and credentials.md5_secret is not None:
                 self.write(m.message(m.PASSWORD, compute_md5_response(credentials.md5_secret, body[4:]) + b"\0"))
             elif code == m.AUTH_CLEARTEXT and credentials.ldap_password is not None:
@@ -671,20 +681,17 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                     raise ServerNotReadyError(report.text)
 
 
-async def _connect(reactor: Reactor, target: ServerTarget, user: str) -> socket.socket:
-    """Connect and negotiate TLS if configured. Raises `OSError`."""
-    if user == "postgres":  # on the socket, peer authentication would check the proxy's user instead of the password
-        target = replace(target, socket_dir="")
+async def _connect(reactor: Reactor, target: ServerTarget, credentials: ServerCredentials) -> socket.socket:
+    """Connect over TCP, and negotiate TLS if configured. Raises `OSError`."""
     sock = await _open_socket(target)
-    if target.tls is None or sock.family == socket.AF_UNIX:
+    if target.tls is None:
         return sock
-    return await negotiate_server_tls(reactor, sock, target.tls, target.host)
+    tls = (credentials.uses_certificate and target.tls.with_certificate) or target.tls
+    return await negotiate_server_tls(reactor, sock, tls, target.host)
 
 
 async def _open_socket(target: ServerTarget) -> socket.socket:
-    """Connect through the server's Unix socket if possible, otherwise over TCP. Raises `OSError`."""
-    if target.socket_dir and (sock := connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")) is not None:
-        return sock
+    """Connect over TCP. Raises `OSError`."""
     # The kernel accepts a connection however busy the server is, and a new attempt avoids TCP's growing backoff.
     async with Wait(ProxyTimeouts.tcp_connect_timeout_ms / 1000):
         return await connect(target.host, target.port)
@@ -694,25 +701,43 @@ async def log_in(
     reactor: Reactor, target: ServerTarget, parameters: dict[str, str], users: UserRegistry, connect_timeout_ms: int
 ) -> ServerConnection:
     """Connect and log in, without the role check. Raises `ServerUnavailableError` or `ServerRefusedError`."""
-    connection = ServerConnection(target)
+    if (sock := await _open_local_socket(target, parameters, users.get_credentials(parameters))) is not None:
+        with suppress(_SocketRulesChangedError):
+            return await _log_in(reactor, target, parameters, users, connect_timeout_ms, sock)
+    return await _log_in(reactor, target, parameters, users, connect_timeout_ms, None)
+
+
+async def _open_local_socket(
+    target: ServerTarget, parameters: dict[str, str], credentials: ServerCredentials
+) -> socket.socket | None:
+    """Return None unless the login is an ordinary one whose clients use only SCRAM, and may use the Unix socket."""
+    has_other_method = credentials.uses_certificate or credentials.ldap_password or credentials.md5_secret
+    if target.open_socket is None or has_other_method or get_replication_mode(parameters) is not None:
+        return None
+    user = parameters["user"]
+    return await target.open_socket(target, user, parameters.get("database") or user)
+
+
+async def _log_in(
+    reactor: Reactor,
+    target: ServerTarget,
+    parameters: dict[str, str],
+    users: UserRegistry,
+    connect_timeout_ms: int,
+    local_socket: socket.socket | None,
+) -> ServerConnection:
+    connection = ServerConnection(target, needs_scram=local_socket is not None)
     connection.user = parameters["user"]
     connection.database = parameters.get("database") or connection.user
     connection.is_walsender = get_replication_mode(parameters) is not None
     connection.is_logical_walsender = get_replication_mode(parameters) is ReplicationMode.LOGICAL
     credentials = users.get_credentials(parameters)
-    target = _select_transport(target, credentials)
     async with _record_refusal(connection, credentials), _drop_on_failure(connection, connect_timeout_ms):
-        SocketTransport(reactor, await _connect(reactor, target, connection.user), connection, WRITE_BUFFER_BYTES)
+        sock = local_socket or await _connect(reactor, target, credentials)
+        SocketTransport(reactor, sock, connection, WRITE_BUFFER_BYTES)
         await connection.login(parameters, users)
         connection.backend_state.application_name = parameters.get("application_name", "")
     return connection
-
-
-def _select_transport(target: ServerTarget, credentials: ServerCredentials) -> ServerTarget:
-    """Avoid the Unix socket, whose HBA rules differ, unless the clients use only SCRAM."""
-    if credentials.uses_certificate and target.tls is not None:
-        return replace(target, socket_dir="", tls=target.tls.with_certificate or target.tls)
-    return replace(target, socket_dir="") if credentials.ldap_password or credentials.md5_secret else target
 
 
 def check_not_paused(credentials: ServerCredentials, node: str) -> None:
@@ -832,7 +857,7 @@ async def send_cancel(
         async with Wait(timeout_ms / 1000, is_alive=should_wait):
             reader, writer = await asyncio.open_connection(sock=await _open_socket(target))
             try:
-                if target.tls is not None and writer.get_extra_info("socket").family != socket.AF_UNIX:
+                if target.tls is not None:
                     writer.write(TLS_REQUEST)
                     if await reader.read(1) == b"S":
                         await writer.start_tls(target.tls.context, server_hostname=target.host)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 import structlog
@@ -40,6 +40,9 @@ T = TypeVar("T")
 
 _ROUND_TRIP_SAMPLES = 8
 
+SocketOpener = Callable[["ServerTarget", str, str], Awaitable[socket.socket | None]]
+"""Function that connects to a server's Unix socket for a user and a database, or returns None if they need TCP."""
+
 
 @dataclass(frozen=True, slots=True)
 class ServerTarget:
@@ -51,8 +54,7 @@ class ServerTarget:
     epoch: int
     is_primary: bool
     api_url: str = ""
-    socket_dir: str = ""
-    """Directory of its Unix socket, or empty to use TCP."""
+    open_socket: SocketOpener | None = field(default=None, compare=False, repr=False)
     tls: ServerTls | None = None
     term: int = 0
     """For a primary, the region term."""
@@ -76,7 +78,7 @@ class Routing(Versioned):
 
     def __init__(self, cluster: str) -> None:
         super().__init__()
-        self._sockets: dict[str, str] = {}
+        self.open_socket: SocketOpener | None = None
         self.server_tls: ServerTls | None = None
         self._keys = DcsKeys(cluster)
         self._records: dict[str, NodeRecord] = {}
@@ -108,13 +110,6 @@ class Routing(Versioned):
     def auth_token(self) -> str | None:
         """The current token in ``proxy.auth_token_file``, or None if the setting is absent."""
         return next(iter(self.auth_tokens), None)
-
-    def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
-        """Set the Unix socket directories by node and the TLS settings. Return whether they changed."""
-        previous = self._sockets, self.server_tls
-        self._sockets = {node: str(directory) for node, directory in sockets.items()}
-        self.server_tls = tls
-        return (self._sockets, self.server_tls) != previous
 
     def apply(self, change: WatchEvent) -> bool:
         """Apply a DCS watch event. Return whether it is relevant to routing."""
@@ -337,11 +332,10 @@ class Routing(Versioned):
         node = member.node if remote is None else f"{state.cluster}/{member.node}"
         host = record.postgres_host
         port = record.postgres_port
-        socket_dir = self._sockets.get(node, "")
         term = 0 if state.region is None else state.region.term
         is_remote = remote is not None
         return ServerTarget(
-            node, host, port, state.epoch, True, record.api_url, socket_dir, self.server_tls, term, is_remote
+            node, host, port, state.epoch, True, record.api_url, self.open_socket, self.server_tls, term, is_remote
         )
 
     def get_standby_agent_urls(self) -> dict[str, str]:
@@ -392,10 +386,9 @@ class Routing(Versioned):
         if cluster_state is None or (cluster_state.region is not None and cluster_state.region.is_fenced):
             return []
         epoch = cluster_state.committed.epoch
-        sockets = self._sockets
         tls = self.server_tls
         return [
-            ServerTarget(node, record.postgres_host, record.postgres_port, epoch, False, "", sockets.get(node, ""), tls)
+            ServerTarget(node, record.postgres_host, record.postgres_port, epoch, False, "", self.open_socket, tls)
             for node, record in sorted(self._records.items())
             if node in self._live_nodes
             and record.state is NodeState.STANDBY

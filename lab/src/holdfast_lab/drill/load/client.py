@@ -186,7 +186,9 @@ def _build_plain_insert(context: WorkloadContext) -> sql.Composed:
 def build_insert(context: WorkloadContext) -> sql.Composed:
     """Build the writers' INSERT, which returns the server's address and timeline."""
     return _build_plain_insert(context) + sql.SQL(
-        " RETURNING coalesce(host(inet_server_addr()), '') || ':' || coalesce(inet_server_port(), 0), "
+        # A connection through the Unix socket has no address.
+        " RETURNING coalesce(host(inet_server_addr()), split_part(current_setting('listen_addresses'), ',', 1)) "
+        "|| ':' || current_setting('port'), "
         "left(pg_walfile_name(pg_current_wal_insert_lsn()), 8)"
     )
 

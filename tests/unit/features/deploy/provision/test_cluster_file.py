@@ -138,14 +138,14 @@ def test_mistaken_additions_can_be_corrected_and_withdrawn(tmp_path: Path) -> No
 
 
 def test_added_node_inherits_narrowed_rules_or_is_refused(directory: Path) -> None:
-    edit(directory / AGENT, "all scram", "samenet scram")
+    edit(directory / AGENT, "all all all scram", "all all samenet scram")
     for name in ("n2", "n3"):
         with pytest.raises(ConfigurationError, match=f"{name} would accept passwords"):
             run_init(directory, hosts=declare_hosts(1, 2, 3, 4))
-        edit(directory / "hosts" / name / "config/agent.toml", "all scram", "samenet scram")
+        edit(directory / "hosts" / name / "config/agent.toml", "all all all scram", "all all samenet scram")
     run_init(directory, hosts=declare_hosts(1, 2, 3, 4))
     agent = tomllib.loads((directory / "hosts/n4/config/agent.toml").read_text())
-    assert agent["postgres"]["hba"] == ["hostssl all all samenet scram-sha-256"]
+    assert agent["postgres"]["hba"] == ["hostssl all all samenet scram-sha-256", "local all all scram-sha-256"]
 
 
 def test_git_adds_no_file_of_the_directory(directory: Path) -> None:
