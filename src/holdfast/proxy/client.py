@@ -782,19 +782,21 @@ class ProxyClient(asyncio.Protocol):
         needs_server = cached_parameters is None or (session.pool is None and self._endpoint.can_serve())
         if (provisional := self._provisional) is not None:
             # Routed reads need more than the cache, and the primary can confirm the login if no agent answers.
-            is_due = needs_server or (session.routes_reads and provisional.is_cached and self._endpoint.can_serve())
+            is_due = needs_server or (
+                session.links.routes_reads and provisional.is_cached and self._endpoint.can_serve()
+            )
             if cached_parameters is None:
-                await provisional.verify(self._endpoint, session)
+                await provisional.verify(self._endpoint, session.links)
             elif not (is_due and await provisional.try_verify(self._endpoint)):
                 if session.read_router is not None:
                     await provisional.replace_cached(self._endpoint)
                 session.defer_login(provisional)
                 needs_server = False
-            session.accept_role(provisional.role)
+            session.links.accept_role(provisional.role)
         server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
         if server is None and needs_server:
             with contextlib.suppress(ServerUnavailableError):
-                server = await self._endpoint.acquire(session, once=cached_parameters is not None, is_login=True)
+                server = await self._endpoint.acquire(session.links, once=cached_parameters is not None, is_login=True)
         if server is not None and session.pool is None:
             process_id, secret = context.issue_cancel_key(login, server)
             session.set_cancel_key(process_id, secret)
@@ -805,7 +807,7 @@ class ProxyClient(asyncio.Protocol):
             context.cache_parameters((key, session.links.pool_key.role if is_pooled else None), parameters)
         else:
             if not session.links.pool_key.role.role_id:
-                session.accept_role(versions.get_latest(login.user, login.database))
+                session.links.accept_role(versions.get_latest(login.user, login.database))
             application_name = login.parameters.get(_APPLICATION_NAME, "")
             parameters = {**(cached_parameters or {}), _APPLICATION_NAME: application_name}
             if self._endpoint.server_version:  # a minor upgrade changes it
@@ -827,7 +829,7 @@ class ProxyClient(asyncio.Protocol):
         is_recent = time.time() - self.connected_at_s < REUSE_IDLE_S
         if endpoint.kind is not EndpointKind.WRITE or not is_recent:
             return None
-        return endpoint.pools.reuse.begin_session(session.server_parameters, self._login_version)
+        return endpoint.pools.reuse.begin_session(session.login.parameters, self._login_version)
 
     async def _start_replication(self, login: StartupMessage) -> None:
         """Complete the login with a walsender of its own, so that the server checks the role's privileges."""

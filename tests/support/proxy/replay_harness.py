@@ -89,7 +89,7 @@ class ReplayHarness(SessionHarness):
         """Return a new connection with the session's state."""
         backend = self._new_server()
         server = backend.connection
-        server.write(b"".join(step.message for step in self.session.get_replay_steps(server)))
+        server.write(b"".join(step.message for step in self.session.links.get_replay_steps(server)))
         backend.listen()
         status = self.session.exchange.queue.status
         server.status = (

@@ -67,7 +67,7 @@ class ObservedSession(Session):
         return wait if isinstance(wait, PoolWaiter) else None
 
     def _start_wait(self, wait: Wait) -> None:
-        self.waits_for_server = getattr(wait.until, "func", wait.until) in (self._acquire_server, acquire_for_retry)
+        self.waits_for_server = getattr(wait.until, "func", wait.until) in (self.links.acquire, acquire_for_retry)
         super()._start_wait(wait)
 
     def wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
@@ -291,7 +291,7 @@ class SessionHarness:
             session.fast_path.on_wait_timeout()
         elif session._wait_task is not None:
             self._cancel_wait(session._wait_task)
-            session.rejection = self.endpoint.record_wait_timeout(session.pool, session.traffic_class)
+            session.rejection = self.endpoint.record_wait_timeout(session.pool, session.permit.traffic_class)
             session._resume_after_wait(None)
 
     def close_admission(self) -> None:
@@ -320,7 +320,7 @@ class SessionHarness:
         session._wait_task.cancel()
         session.rejection = waiting.result()
         if session.rejection is not None:
-            self.endpoint.counters.record_shed(session.traffic_class)
+            self.endpoint.counters.record_shed(session.permit.traffic_class)
         if session.server is None and session.link.pool_handle is None:
             self.endpoint.admission.release_unused(session.permit)
         session._resume_after_wait(None)

@@ -112,7 +112,7 @@ class Placement:
             return Reject(build_ambiguous_snapshot_error(snapshot.decode()))
         if not targets or targets[0].is_same(server.target):
             return None
-        return await session.endpoint.connect(targets[0], session)
+        return await session.endpoint.connect(targets[0], session.links)
 
     async def _find_position(self, server: ServerConnection) -> _SearchResult:
         """Wait for the present server, or connect to another that has the token: the primary only after the wait."""
@@ -134,7 +134,7 @@ class Placement:
                     break
                 if waited_ms < (wait_ms if target.is_primary else min(wait_ms, poll_ms)) and not may_stay:
                     continue
-                if (new_server := await endpoint.connect(target, self._session)) is not None:
+                if (new_server := await endpoint.connect(target, self._session.links)) is not None:
                     return new_server
             if may_stay:
                 break

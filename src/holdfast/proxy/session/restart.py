@@ -25,7 +25,7 @@ from holdfast.proxy.protocol.connection_loss import (
 )
 from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.fast_batch import iter_messages
-from holdfast.proxy.protocol.prerequisites import begins_transaction, is_lone_begin, is_preamble, list_executed
+from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_executed
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, plan_replay
 from holdfast.proxy.protocol.requests import Portals
 from holdfast.proxy.protocol.resend_rules import REPEATABLE, Action, Cause, Fact, decide
@@ -41,24 +41,6 @@ from holdfast.proxy.session.view import SessionView
 
 EMPTY_TRANSACTION: Final = Restart((b"BEGIN READ ONLY",))
 """The substitute for a transaction that has only read, and that can only end."""
-
-
-def find_preamble(session: SessionView, *, is_running: bool = False) -> tuple[bytes, ...] | None:
-    """Return the statements that reopen the transaction; None if it may have done more than begin.
-
-    With ``is_running``, the last statement is left out.
-    """
-    status = session.exchange.queue.status
-    if status == m.IDLE or session.exchange.attempt.preamble:
-        return session.exchange.attempt.preamble
-    texts = [text for text in session.link.activity.list_all_texts() or () if text]
-    if is_running:
-        del texts[-1:]
-    elif not all(sql in texts for sql, _ in session.exchange.requests.portals.values()):
-        return None  # a portal has been bound but not executed
-    if status != m.IN_TRANSACTION or not texts or not begins_transaction(texts[0]):
-        return None
-    return tuple(texts) if all(map(is_preamble, texts)) else None
 
 
 def list_batch_statements(session: SessionView) -> list[bytes] | None:
@@ -111,7 +93,7 @@ def plan_move(session: SessionView, *, ends_next: bool = False) -> Restart | Non
     ``ends_next`` tells whether that statement ends the transaction.
     """
     facts = _describe_session(session)
-    preamble = find_preamble(session)
+    preamble = session.links.find_preamble()
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
     elif ends_next and not session.link.activity.summarize().rate(session.link.catalog.hazards):
@@ -140,7 +122,7 @@ def plan_fallback(session: SessionView) -> Restart | None:
 def plan_requeue(session: SessionView, *, is_canceled: bool) -> tuple[Action, Restart]:
     """Return the next step for a running statement that exceeds its limit, and the way to send it again."""
     facts = _describe_session(session) | _describe_batch(session)
-    preamble = find_preamble(session, is_running=True)
+    preamble = session.links.find_preamble(is_running=True)
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
     if is_canceled:
@@ -259,7 +241,7 @@ class Interruption:
         if await self._is_server_running(session):
             return None
         lost_target = self.server.target
-        while (server := await session.endpoint.acquire(session)).target.epoch == lost_target.epoch:
+        while (server := await session.endpoint.acquire(session.links)).target.epoch == lost_target.epoch:
             server.close()
             if server.connected_at_s > self.lost_at_s:  # an older, pooled connection may be about to fail as well
                 return None
@@ -280,9 +262,9 @@ class Interruption:
         probe: ServerConnection | None
         try:
             if Fact.ROUTED in self.facts:
-                probe = await endpoint.replicas.connect(self.server.target, session.server_parameters)
+                probe = await endpoint.replicas.connect(self.server.target, session.login.parameters)
             else:
-                probe = await endpoint.connect(self.server.target, session)
+                probe = await endpoint.connect(self.server.target, session.links)
         except ServerRefusedError:
             return True
         except ServerUnavailableError:

@@ -25,6 +25,7 @@ cdef class ServerLinks:
     cdef readonly object login
     cdef Exchange _exchange
     cdef Permits _permits
+    cdef object _timer
     cdef readonly object pool_key
     cdef readonly ServerLink primary
     cdef readonly ServerLink current
@@ -32,6 +33,7 @@ cdef class ServerLinks:
     cdef PoolHandle _standby_handle
     cdef public object reuse_candidate
     cdef public bint is_client_backlogged
+    cdef public bint routes_reads
 
     @cython.locals(link=ServerLink)
     cpdef attach(self, ServerConnectionBase server, object routed, object session, DataHandler handler)

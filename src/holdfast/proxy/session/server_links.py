@@ -1,4 +1,4 @@
-"""The server connections of a session. This module alone attaches and detaches them, and is compiled.
+"""The server connections of a session. This module alone acquires, attaches and detaches them, and is compiled.
 
 A connection is dedicated to the session, belongs to a transaction pool, or is one of a standby's shared connections
 (`RoutedWork`). While a session uses a standby, its dedicated connection is *parked*: it stays open, and
@@ -7,25 +7,35 @@ A connection is dedicated to the session, belongs to a transaction pool, or is o
 
 from __future__ import annotations
 
+import time
 from enum import Enum, auto
 from functools import partial
 
 from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.endpoint.endpoint import Endpoint
-from holdfast.proxy.errors import build_replaced_role_error
+from holdfast.proxy.endpoint.holds import HoldFailedError
+from holdfast.proxy.errors import build_pinned_session_error, build_replaced_role_error
 from holdfast.proxy.net.reactor import DataHandler
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.handle import PoolHandle
+from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.reuse import ReuseCandidate
 from holdfast.proxy.pool.rollback import roll_back_and_release
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerRefusedError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.prerequisites import begins_transaction, is_preamble
+from holdfast.proxy.protocol.request import Request
+from holdfast.proxy.protocol.request_timer import HELD, RequestTimer
+from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.reads.standbys import RoutedWork
+from holdfast.proxy.session.decisions import Reject
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.permits import SINGLE_USE_VERSION, Permits, WorkEnd
 
@@ -60,20 +70,27 @@ class ServerLink:
 
 
 class ServerLinks:
-    """The link to the port's own server, and the link that the session uses now."""
+    """The link to the port's own server, and the link that the session uses now. It is a `ServerRequester`."""
 
     __slots__ = (
         *("_exchange", "_permits", "_standby_handle", "current", "endpoint", "is_client_backlogged", "login", "parked"),
-        *("pool_key", "primary", "reuse_candidate"),
+        *("_timer", "pool_key", "primary", "reuse_candidate", "routes_reads"),
     )
 
     def __init__(
-        self, endpoint: Endpoint, login: StartupMessage, role: RoleVersion, exchange: Exchange, permits: Permits
+        self,
+        endpoint: Endpoint,
+        login: StartupMessage,
+        role: RoleVersion,
+        exchange: Exchange,
+        permits: Permits,
+        timer: RequestTimer,
     ) -> None:
         self.endpoint = endpoint
         self.login = login
         self._exchange = exchange
         self._permits = permits
+        self._timer = timer
         self.pool_key = make_pool_key(login, role)
         """The key of all connections and results that the session shares with others."""
         pool_handle = endpoint.create_pool_handle(login, self.pool_key, permits.admission.traffic_class)
@@ -84,6 +101,24 @@ class ServerLinks:
         self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
         self.reuse_candidate: ReuseCandidate | None = None
         self.is_client_backlogged = False
+        self.routes_reads = False
+
+    @property
+    def server(self) -> ServerConnection | None:
+        return self.current.server
+
+    @property
+    def pool(self) -> Pool | None:
+        """The session's connection pool; None in session pooling."""
+        return self.current.pool_handle.pool if self.current.pool_handle is not None else None
+
+    @property
+    def server_parameters(self) -> dict[str, str]:
+        return self.login.parameters
+
+    @property
+    def traffic_class(self) -> str:
+        return self._permits.admission.traffic_class
 
     def renew_permit(self, requested_class: str = "") -> None:
         """Call `Permits.renew`, and follow the traffic class to its pool."""
@@ -112,6 +147,89 @@ class ServerLinks:
             pool_handle.pool = self.endpoint.pools.get(pool_handle.pool.key, self._permits.admission.traffic_class)
         else:  # the connection must return to its own pool first; the fast path checks only the version
             self._permits.version = SINGLE_USE_VERSION
+
+    def take_ready(self, request: Request) -> ServerConnection | None:
+        """Take a pooled or parked connection that already has the session's state, if there is one."""
+        if self.current.pool_handle is not None:
+            return self.current.pool_handle.try_acquire(self._exchange.state, self._exchange.replies.queue.status)
+        parked = self.parked
+        if parked is None or not parked.is_open or parked.status != m.IDLE:
+            return None
+        if request.uses_fresh_unnamed:
+            self._skip_unnamed_on_resume()
+        if self.endpoint.get_drop_reason(parked) is not None or self.get_replay_steps(parked):
+            return None
+        self.endpoint.replicas.parked.discard(parked)
+        return self._take_parked()
+
+    async def acquire(self, waiter: PoolWaiter | None = None) -> ServerConnection | Reject:
+        """Wait for a connection that has the session's state. Raises `ServerRefusedError`."""
+        requested_s = time.time()
+        try:
+            server = await self._resume_parked() or await self.endpoint.acquire(self, waiter=waiter)
+        except HoldFailedError as error:
+            if self.server is None and self._exchange.state.channels:  # a listener would not learn of the rejection
+                raise ServerRefusedError(error.report) from None
+            return Reject(error.report)
+        if self._permits.admission.is_admitted:
+            is_admitted = self._permits.admission.restart_timer(time.monotonic() * 1000)
+            # Request admission again after a slow login, but not after a wait in the pool, which could repeat forever.
+            if not is_admitted and server.connected_at_s >= requested_s:
+                self._permits.release(WorkEnd.DEFERRED)
+        return server
+
+    async def _resume_parked(self) -> ServerConnection | None:
+        parked = self._take_parked()
+        stale = self._exchange.state.stale
+        substituted = self._exchange.state.substituted
+        server = None if parked is None else await self.endpoint.resume(parked, self)
+        if server is None and parked is not None and parked.has_unverified_state:
+            loss = classify_connection_loss(self._exchange.replies.queue)
+            reason = "the connection to the primary was closed while the session was not using it"
+            raise ServerRefusedError(build_pinned_session_error(loss, reason, [PinReason.UNVERIFIED]))
+        if server is not None:  # unlike a new connection, it still has their placeholders
+            self._exchange.state.stale |= stale
+            self._exchange.state.substituted |= substituted
+        return server
+
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
+        """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
+        preamble = self.find_preamble() or ()
+        status = m.IDLE if preamble else self._exchange.replies.queue.status
+        if self.current.pool_handle is not None:
+            steps = self.current.pool_handle.get_replay_steps(self._exchange.state, server, status)
+        elif server.parked_statements is not None:
+            steps = self._exchange.state.build_resume(status, server.backend_state, server.parked_statements)
+        else:
+            steps = self._exchange.state.build_replay(status)
+        return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
+
+    def mark_stale(self, names: set[bytes]) -> None:
+        """Record the prepared statements that the new server could not prepare with their original shape."""
+        self._exchange.state.mark_stale(names)
+
+    def find_preamble(self, *, is_running: bool = False) -> tuple[bytes, ...] | None:
+        """Return the statements that reopen the transaction; None if it may have done more than begin.
+
+        With ``is_running``, the last statement is left out.
+        """
+        status = self._exchange.replies.queue.status
+        if status == m.IDLE or self._exchange.attempt.preamble:
+            return self._exchange.attempt.preamble
+        texts = [text for text in self.current.activity.list_all_texts() or () if text]
+        if is_running:
+            del texts[-1:]
+        elif not all(sql in texts for sql, _ in self._exchange.requests.portals.values()):
+            return None  # a portal has been bound but not executed
+        if status != m.IN_TRANSACTION or not texts or not begins_transaction(texts[0]):
+            return None
+        return tuple(texts) if all(map(is_preamble, texts)) else None
+
+    def on_hold_started(self) -> None:
+        """Give up the admission permit, which is useless without a server and which other clients may need."""
+        if self._exchange.replies.queue.head is None:  # otherwise the timer belongs to a running request
+            self._timer.enter(HELD, time.monotonic())
+        self._permits.release(WorkEnd.DEFERRED)
 
     def attach(
         self, server: ServerConnection, routed: RoutedWork | None, session: ServerHandler, handler: DataHandler
@@ -163,7 +281,7 @@ class ServerLinks:
             self._leave_standby(routed)
         if reason is not DetachReason.SESSION_ENDED:  # the pending responses identify an orphaned statement
             self._exchange.replies.reset(queue.status if status is None else status)
-        elif (parked := self.take_parked()) is not None:
+        elif (parked := self._take_parked()) is not None:
             parked.close()
         if server is not None and is_reusable:
             self._release(server, queue.status, pool_handle, routed)
@@ -246,13 +364,13 @@ class ServerLinks:
         on_done = partial(self._permits.release, WorkEnd.REJECTED)  # the orphan returns the admission permit itself
         self.endpoint.orphans.adopt(server, self._permits.admission, on_done, is_between_messages=is_between_messages)
 
-    def take_parked(self) -> ServerConnection | None:
+    def _take_parked(self) -> ServerConnection | None:
         """Return the parked connection, which the caller must resume or close."""
         parked = self.parked
         self.parked = None
         return parked
 
-    def skip_unnamed_on_resume(self) -> None:
+    def _skip_unnamed_on_resume(self) -> None:
         """Save the round trip that restores the unnamed statement on the parked connection: it is being replaced."""
         if self.parked is not None and self.parked.parked_statements is not None:
             self.parked.parked_statements.pop(b"", None)

@@ -30,7 +30,6 @@ from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.core.sql.exclusive_database_access import find_exclusive_database
-from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.admission.admission import AdmissionFuture
 from holdfast.proxy.admission.admission_base import SessionUsage
 from holdfast.proxy.admission.deadlines import SessionWait
@@ -72,7 +71,6 @@ from holdfast.proxy.protocol.request import (
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ResponseState
-from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.stale_result_options import READY_BYTES
 from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.stale_cache import ResultRecorder
@@ -102,7 +100,7 @@ from holdfast.proxy.session.promoted_standby import check_request, find_drop_rea
 from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.recovery import DeferredLoss, LossRecovery, LossReport, RecoveryResult, Replayed
-from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
+from holdfast.proxy.session.restart import Interruption, describe_loss, plan_fallback, plan_requeue
 from holdfast.proxy.session.sequence_values import VALUE_LOST_ERROR, SequenceValues
 from holdfast.proxy.session.sequences import choose_discard, discard_sequences
 from holdfast.proxy.session.server_links import DetachReason, ServerLink, ServerLinks
@@ -167,7 +165,7 @@ class Session:
         self.timer = RequestTimer(self, endpoint.observer)
         self.exchange = Exchange()
         self.permits = Permits(endpoint, login, self.timer)
-        self.links = ServerLinks(endpoint, login, role, self.exchange, self.permits)
+        self.links = ServerLinks(endpoint, login, role, self.exchange, self.permits, self.timer)
         self.fast_path = FastPath(self, self.exchange, self.links, self.permits, self.timer)
         self.delivery = Delivery()
         self.set_cancel_key(process_id, secret)
@@ -285,7 +283,7 @@ class Session:
         """True if the session's class is being shed, or may have changed meanwhile. Only the general path sheds."""
         admission = self.endpoint.admission
         classes = admission.shedding.classes
-        return bool(classes) and (self.traffic_class in classes or self.permits.version != admission.version)
+        return bool(classes) and (self.permit.traffic_class in classes or self.permits.version != admission.version)
 
     def is_client_waiting(self) -> bool:
         queue = self.exchange.replies.queue
@@ -301,26 +299,13 @@ class Session:
         return self.link.routed if self.link.routed is not None and self.link.routed.text else None
 
     @property
-    def server_parameters(self) -> dict[str, str]:
-        return self.login.parameters
-
-    @property
     def reported_parameters(self) -> Mapping[str, str]:
         """The server parameters as last reported to the client."""
         return self.exchange.replies.reported_parameters
 
     @property
     def pool(self) -> Pool | None:
-        """The session's connection pool; None in session pooling."""
-        return self.link.pool_handle.pool if self.link.pool_handle is not None else None
-
-    @property
-    def traffic_class(self) -> str:
-        return self.permit.traffic_class
-
-    @property
-    def routes_reads(self) -> bool:
-        return self.read_router is not None
+        return self.links.pool
 
     @property
     def is_held(self) -> bool:
@@ -426,9 +411,6 @@ class Session:
         if server is not None:
             self._continue_on(server)
             self.release_pooled_server()
-
-    def accept_role(self, version: RoleVersion) -> None:
-        self.links.accept_role(version)
 
     def on_client_data(self, data: bytes) -> None:
         self.fast_path.on_client_data(data)
@@ -592,6 +574,7 @@ class Session:
     def enable_read_routing(self, route: ReadRoute, *, prefers_standbys: bool = False) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
         self.read_router = ReadRouter(self, route, self.get_throttling, prefers_standbys=prefers_standbys)
+        self.links.routes_reads = True
         self.link.catalog.require_definitions()
         self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
         self.fast_path.enable_routing(self.read_router)
@@ -672,7 +655,7 @@ class Session:
             log.info("client.malformed", port=self.endpoint.kind, reason=str(violation))
             self.terminate(m.fatal("08P01", str(violation)))
         if self.exchange.state.channels and self.server is None and self.exchange.queue.is_idle and self.is_unblocked():
-            self._start_wait(Wait(self._acquire_server))  # an idle listener may never send a statement
+            self._start_wait(Wait(self.links.acquire))  # an idle listener may never send a statement
 
     def _limit_input(self, buffered_bytes: int) -> None:
         if buffered_bytes > HELD_BYTES_MAX:
@@ -795,13 +778,8 @@ class Session:
         return Wait(self._wait_released, releases_server=True)  # the command's own session may need the connection
 
     async def _wait_released(self) -> None:
-        self.on_hold_started()
+        self.links.on_hold_started()
         await self.endpoint.databases.holds.wait_released(self.login)
-
-    def on_hold_started(self) -> None:
-        """Give up the admission permit, which is useless without a server and which other clients may need."""
-        self._time_wait(HELD)
-        self.permits.release(WorkEnd.DEFERRED)
 
     def _report_lost_transaction(self, request: Request, reason: str) -> Decision:
         """Report the loss of an idle transaction, unless the message is part of a ROLLBACK.
@@ -852,37 +830,23 @@ class Session:
         may_be_throttled = self.endpoint.throttle.may_delay_any or self.permits.throttling is not None
         if may_be_throttled and (decision := self.get_throttling().decide(request)):
             return decision
-        if self.server is None and (server := self._find_ready_server(request)) is not None:
+        if self.server is None and (server := self.links.take_ready(request)) is not None:
             server.on_hold = self.endpoint.must_hold(server)
             self._attach(server)
         if self.server is None or self._must_reacquire(self.server):
             if self.link.pool_handle is None or not self.endpoint.can_serve():
                 self.permits.release(WorkEnd.DEFERRED)  # a permit is of no use without a server
-            return Wait(self._acquire_server)
+            return Wait(self.links.acquire)
         return None if self._placement is None else self._placement.decide(request, self.server)
 
     async def _verify_login(self, login: ProvisionalLogin) -> Reject | None:
         try:
-            await login.verify(self.endpoint, self)
+            await login.verify(self.endpoint, self.links)
         except HoldFailedError as error:
             return Reject(error.report)
-        self.accept_role(login.role)
+        self.links.accept_role(login.role)
         self.provisional_login = None
         return None
-
-    def _find_ready_server(self, request: Request) -> ServerConnection | None:
-        """Take a pooled or parked connection that already has the session's state, if there is one."""
-        if self.link.pool_handle is not None:
-            return self.link.pool_handle.try_acquire(self.exchange.state, self.exchange.queue.status)
-        parked = self.links.parked
-        if parked is None or not parked.is_open or parked.status != m.IDLE:
-            return None
-        if request.uses_fresh_unnamed:
-            self.links.skip_unnamed_on_resume()
-        if self.endpoint.get_drop_reason(parked) is not None or self.get_replay_steps(parked):
-            return None
-        self.endpoint.replicas.parked.discard(parked)
-        return self.links.take_parked()
 
     def _must_reacquire(self, server: ServerConnection) -> bool:
         """Return whether a new transaction must wait, or move to another server, instead of using ``server``."""
@@ -892,51 +856,6 @@ class Session:
             return True
         is_bound = self.exchange.state.pins or (self._placement is not None and self._placement.is_bound)
         return not is_bound and self.endpoint.has_better_target(server)
-
-    async def _acquire_server(self, waiter: PoolWaiter | None = None) -> ServerConnection | Reject:
-        requested_s = time.time()
-        try:
-            server = await self._resume_parked() or await self.endpoint.acquire(self, waiter=waiter)
-        except HoldFailedError as error:
-            if self.server is None and self.exchange.state.channels:  # a listener would not learn of the rejection
-                raise ServerRefusedError(error.report) from None
-            return Reject(error.report)
-        if self.permit.is_admitted:
-            is_admitted = self.permit.restart_timer(time.monotonic() * 1000)
-            # Request admission again after a slow login, but not after a wait in the pool, which could repeat forever.
-            if not is_admitted and server.connected_at_s >= requested_s:
-                self.permits.release(WorkEnd.DEFERRED)
-        return server
-
-    async def _resume_parked(self) -> ServerConnection | None:
-        parked = self.links.take_parked()
-        stale = self.exchange.state.stale
-        substituted = self.exchange.state.substituted
-        server = None if parked is None else await self.endpoint.resume(parked, self)
-        if server is None and parked is not None and parked.has_unverified_state:
-            loss = classify_connection_loss(self.exchange.queue)
-            reason = "the connection to the primary was closed while the session was not using it"
-            raise ServerRefusedError(build_pinned_session_error(loss, reason, [PinReason.UNVERIFIED]))
-        if server is not None:  # unlike a new connection, it still has their placeholders
-            self.exchange.state.stale |= stale
-            self.exchange.state.substituted |= substituted
-        return server
-
-    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
-        """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
-        preamble = find_preamble(self) or ()
-        status = m.IDLE if preamble else self.exchange.queue.status
-        if self.link.pool_handle is not None:
-            steps = self.link.pool_handle.get_replay_steps(self.exchange.state, server, status)
-        elif server.parked_statements is not None:
-            steps = self.exchange.state.build_resume(status, server.backend_state, server.parked_statements)
-        else:
-            steps = self.exchange.state.build_replay(status)
-        return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
-
-    def mark_stale(self, names: set[bytes]) -> None:
-        """Record the prepared statements that the new server could not prepare with their original shape."""
-        self.exchange.state.mark_stale(names)
 
     def _continue_on(self, server: ServerConnection) -> None:
         """Attach a connection for which the session has waited, during which time the routing may have changed."""
@@ -1120,14 +1039,14 @@ class Session:
 
     def wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.exchange.parser.append(data)
-        self._start_wait(Wait(partial(self._acquire_server, waiter)))
+        self._start_wait(Wait(partial(self.links.acquire, waiter)))
         self._time_wait(HELD if waiter.is_held else QUEUED)
         pool = self.pool
         if pool is not None and self._wait_task is not None:
             self._wait_task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
 
     def _abandon_waiter(self, waiter: PoolWaiter, pool: Pool) -> None:
-        release_hold(self.endpoint, waiter, self.traffic_class)
+        release_hold(self.endpoint, waiter, self.permit.traffic_class)
         waiter.abandon(pool)
 
     def wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
@@ -1668,7 +1587,7 @@ class Session:
         if restart.check is not None:
             self.exchange.attempt.require_check(restart.check)
             # In a task, so that other connections to the same server are known to be lost by then.
-            self._start_wait(Wait(partial(acquire_for_retry, self, restart.batch, self._acquire_server)))
+            self._start_wait(Wait(partial(acquire_for_retry, self, restart.batch, self.links.acquire)))
         self._resume()
 
     def begin_cancellation(self, cancellation: ThrottleCancellation) -> Callable[[bool], None]:

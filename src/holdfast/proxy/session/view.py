@@ -8,7 +8,7 @@ from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admission.admission_base import SessionUsage
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.endpoint import Endpoint
-from holdfast.proxy.endpoint.holds import ServerRequester
+from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.delivery import Delivery
@@ -18,7 +18,7 @@ from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.server_links import ServerLink, ServerLinks
 
 
-class SessionView(ServerRequester, Protocol):
+class SessionView(Protocol):
     """A session whose fields cannot be assigned, which mypy enforces. `Session` describes them."""
 
     @property
@@ -44,6 +44,9 @@ class SessionView(ServerRequester, Protocol):
 
     @property
     def link(self) -> ServerLink: ...
+
+    @property
+    def server(self) -> ServerConnection | None: ...
 
     @property
     def permits(self) -> Permits: ...
