@@ -14,7 +14,7 @@ OWNED_BY_SESSION = {
     *("activity", "batch", "permit", "replies", "requests", "response_queue", "state", "timer", "usage", "_stats"),
     *("backend_state", "names", "pool_handle", "read", "routed", "server", "sock", "throttle"),
     *("current", "delivery", "exchange", "fast_path", "link", "links", "_exchange", "_links", "_permits", "_timer"),
-    *("permits", "stats"),
+    *("admission", "permits", "stats"),
 }
 """The session's members, and the trackers and connections of lower packages. No stage belongs here."""
 OWNED_BY_MODULE = {

@@ -350,7 +350,7 @@ class ProxyClient(asyncio.Protocol):
             if data is None and not is_overdue:
                 return
             self._context.unregister_session(old)
-            if (pins := list_fatal_pins(old)) or data is None:
+            if (pins := list_fatal_pins(old.exchange, old.links)) or data is None:
                 loss = classify_connection_loss(old.exchange.queue)
                 old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
                 old = None

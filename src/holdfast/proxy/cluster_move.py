@@ -261,7 +261,11 @@ class ClusterMover:
     def _describe_pinned_sessions(self) -> Iterator[str]:
         for client in self._home.clients:
             session = client.session
-            if isinstance(session, Session) and session.exchange.state.pins and (pins := list_fatal_pins(session)):
+            if (
+                isinstance(session, Session)
+                and session.exchange.state.pins
+                and (pins := list_fatal_pins(session.exchange, session.links))
+            ):
                 who = client.build_identity(session.login)
                 application = f", application {who.application}" if who.application else ""
                 yield f"{who.user}@{who.database} from {who.address}{application} ({'; '.join(pins)})"

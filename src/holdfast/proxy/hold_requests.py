@@ -146,7 +146,7 @@ class HoldExecutor:
         for session in list(self._sessions):
             session.end_idle_batch()  # the server shows it as a running transaction
             if session.server is not None and session.server.target.node == node:
-                backends[session.server.process_id] = tuple(list_fatal_pins(session))
+                backends[session.server.process_id] = tuple(list_fatal_pins(session.exchange, session.links))
         return backends
 
     async def _wait_for_standbys(self) -> None:

@@ -30,13 +30,13 @@ _INTERRUPTED_COMMITS = "tests/integration/postgres/test_interrupted_commits.py::
 FOUND_BY_GENERATOR = {
     "lost-work-is-survivable": Mutant(
         "proxy/session/fatal_errors.py",
-        "is_survivable = has_survivable_errors(session)",
+        "is_survivable = has_survivable_errors(exchange, links)",
         "is_survivable = True",
         "error is not fatal",
     ),
     "rejection-is-survivable": Mutant(
         "proxy/session/session.py",
-        "DEADLOCK_ERROR or has_survivable_errors(self)",
+        "DEADLOCK_ERROR or has_survivable_errors(self.exchange, self.links)",
         "DEADLOCK_ERROR or True",
         "error is not fatal",
     ),
@@ -78,7 +78,7 @@ FOUND_BY_GENERATOR = {
     ),
     "throttle-permit-is-kept": Mutant(
         "proxy/session/throttling.py",
-        "self._session.endpoint.throttle.release(self.throttle_permit)",
+        "self._links.endpoint.throttle.release(self.throttle_permit)",
         "pass",
         "leak: throttle permits|no response",
     ),
@@ -123,7 +123,7 @@ FOUND_BY_TEST = {
     ),
     "lastval-of-another-client": Mutant(
         "proxy/session/sequences.py",
-        "return _choose_in_transaction(session, sql)",
+        "return _choose_in_transaction(exchange, links, sql)",
         'return b""',
         _OWN_QUERIES + "test_transaction_reads_only_its_own_sequence_values",
     ),

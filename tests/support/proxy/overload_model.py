@@ -149,7 +149,9 @@ class _Session:
         self.is_interruptible = False
         self._sql = b""
         self._pid = next(model.pids)
-        self._throttling = _Throttling(cast(Any, self))
+        permits = SimpleNamespace(admission=self.permit, usage=self.usage, set_throttled=self.set_throttled)
+        owners: tuple[Any, ...] = self, self.exchange, self, permits
+        self._throttling = _Throttling(*owners)
 
     def get_throttling(self) -> SessionThrottling:
         return self._throttling

@@ -45,8 +45,8 @@ from tests.support.proxy.fake_backend import Backend, Sink
 class SkippedStateCheck(StateCheck):
     """State check for fake servers, which have no catalog."""
 
-    def begin(self, terminate: Callable[[m.ErrorReport], None]) -> None:
-        self._session.link.activity.clear()
+    def begin(self, terminate: Callable[[m.ErrorReport], None], *, is_discarding: bool) -> None:
+        self._links.current.activity.clear()
 
 
 class ObservedSession(Session):
@@ -160,7 +160,7 @@ class SessionHarness:
         session = self.session
         self._fast_path = CountingFastPath(session, session.exchange, session.links, session.permits, session.timer)
         session.fast_path = self._fast_path
-        self.session._state_check = SkippedStateCheck(self.session)
+        self.session._state_check = SkippedStateCheck(session.exchange, session.links, session.delivery)
         self.session.may_use_fast_path = self._fast
         self.session.link.catalog.due_s = self.session.link.catalog.budget_available_s = math.inf
         self.client.session, self.client.timer, self.client.output = self.session, self.session.timer, self.sink

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
+from holdfast.proxy.protocol.inspection import InspectionSteps
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
 from holdfast.proxy.session.session import _CANCEL_ERROR
 from holdfast.proxy.session.throttling import ThrottleCancellation
@@ -81,7 +81,7 @@ async def test_cancel_reaches_a_statement_that_waits_for_a_state_check() -> None
 
     async with ReplayHarness() as harness:
         backend = harness.backends[0]
-        harness.session.inspection = Inspection(check(), backend.connection.write)
+        harness.session._state_check.inspect(backend.connection, check())
         harness.start(INSERT)
         harness.cancel()
         await harness.settle()

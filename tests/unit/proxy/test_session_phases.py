@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
+from holdfast.proxy.protocol.inspection import InspectionSteps
 from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.phase import MOVES, IllegalMoveError, Phase
 from holdfast.proxy.session.session import Session
@@ -81,8 +81,8 @@ async def test_pipelined_statement_is_sent_only_after_its_wait_and_a_state_check
     async with open_harness("session") as harness:
         session = harness.session
         other = start_probation(harness)
-        write = harness.backends[0].connection.write
-        monkeypatch.setattr(session._state_check, "begin", lambda terminate: Inspection(check(), write))
+        session._state_check = StateCheck(session.exchange, session.links, session.delivery)
+        monkeypatch.setattr(StateCheck, "_check_state", lambda *arguments: check())
         events = {
             "answer": lambda: harness.answer(100),
             "admit": lambda: harness.endpoint.quarantine.release(other),
@@ -119,7 +119,7 @@ async def test_late_response_to_a_sync_during_copy_does_not_disturb_a_rejected_b
     ready = m.ready_for_query(m.IDLE)
     async with open_harness("session") as harness:
         session = harness.session
-        session._state_check = StateCheck(session)
+        session._state_check = StateCheck(session.exchange, session.links, session.delivery)
         session.link.catalog.due_s = 0.0
         server = harness.backends[0].connection
         harness.send(m.query("copy t from stdin") + m.SYNC_MESSAGE, 0)

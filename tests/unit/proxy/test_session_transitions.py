@@ -332,7 +332,7 @@ async def test_skipped_parse_does_not_replace_the_text_of_a_statement() -> None:
 
 
 async def test_loss_between_statements_is_the_fatal_answer_to_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast.proxy.session.fatal_errors.has_survivable_errors", lambda session: False)
+    monkeypatch.setattr("holdfast.proxy.session.fatal_errors.has_survivable_errors", lambda exchange, links: False)
     async with open_harness("session") as harness:
         harness.send(m.query("begin"), 0)
         harness.observe()

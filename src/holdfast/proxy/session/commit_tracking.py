@@ -5,7 +5,7 @@ Only the COMMIT of a block is tracked. See docs/client/outcomes.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -27,8 +27,9 @@ from holdfast.proxy.protocol.commit_tracking import (
 )
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
 from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 
 @dataclass(slots=True)
@@ -48,10 +49,12 @@ class _ExecutedBatch:
 class CommitTracking:
     """Injection of commit tokens into a session's transactions. It is created when the session first needs it."""
 
-    __slots__ = ("_batch", "_sent_token", "_session")
+    __slots__ = ("_batch", "_build_token_content", "_exchange", "_links", "_sent_token")
 
-    def __init__(self, session: SessionView) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks, build_token_content: Callable[[bytes], bytes]) -> None:
+        self._exchange = exchange
+        self._links = links
+        self._build_token_content = build_token_content
         self._batch = _ExecutedBatch()
         self._sent_token: IssuedToken | None = None
 
@@ -62,29 +65,26 @@ class CommitTracking:
 
         ``token`` is the one that was already sent, if the batch comes from the fast path.
         """
-        session = self._session
-        if session.exchange.queue.is_between_statements:  # the Sync of a rejected batch is discarded unseen
+        if self._exchange.queue.is_between_statements:  # the Sync of a rejected batch is discarded unseen
             self._batch = _ExecutedBatch()
         batch = self._batch
         if kind in (m.QUERY, m.SYNC):
             self._batch = _ExecutedBatch()
-        server = session.server
-        if server is None or not server.backend_state.token_argument_count or session.exchange.state.pins:
+        server = self._links.server
+        if server is None or not server.backend_state.token_argument_count or self._exchange.state.pins:
             batch.has_transaction_end = True
             return b""
         self._sent_token = token
         if response is not None and kind == m.EXECUTE:
             return self._track_execute(server, response)
-        if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and session.exchange.queue.is_between_statements:
-            sql = (
-                session.exchange.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
-            )
+        if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and self._exchange.queue.is_between_statements:
+            sql = self._exchange.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
             return self._track_start(server, kind, response, sql or b"")
         return b""
 
     def _track_start(self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes) -> bytes:
         """Handle the first message of a batch."""
-        queue = self._session.exchange.queue
+        queue = self._exchange.queue
         statement_kind = classify_statement(sql)
         is_commit = statement_kind is StatementKind.COMMIT and queue.status == m.IN_TRANSACTION
         may_call = not response.name or self._sent_token is not None  # a named Parse may only prepare
@@ -104,7 +104,7 @@ class CommitTracking:
 
     def _track_execute(self, server: ServerConnection, response: PendingResponse) -> bytes:
         batch = self._batch
-        queue = self._session.exchange.queue
+        queue = self._exchange.queue
         statement_kind = classify_statement(response.sql or b"")
         is_first = batch.last is None
         batch.last = response
@@ -127,7 +127,7 @@ class CommitTracking:
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""
-        queue = self._session.exchange.queue
+        queue = self._exchange.queue
         if queue.is_skipping or queue.batch_failed or queue.is_copying_in or queue.has_ignored_syncs:
             return False
         return not any(
@@ -137,7 +137,7 @@ class CommitTracking:
         )
 
     def _inject(self, messages: OutgoingMessages) -> bytes:
-        return register_injected(self._session.exchange.queue, messages)
+        return register_injected(self._exchange.queue, messages)
 
     def _attach_token(
         self, server: ServerConnection, response: PendingResponse, is_forced: bool = False
@@ -148,55 +148,54 @@ class CommitTracking:
 
     def _create_token(self, server: ServerConnection) -> tuple[CommitToken, bytes]:
         """Return a token and the content of its WAL message."""
-        session = self._session
-        tracker = session.endpoint.commit_tracker
+        tracker = self._links.endpoint.commit_tracker
         pid = server.process_id
         prefix = server.token_prefix
         text, epoch, lsn = self._sent_token or tracker.issue_token(prefix, server.target.epoch, pid, server.checked_s)
         token = CommitToken(text.decode(), epoch, max(Lsn(lsn), server.checked_lsn), pid)
-        return token, session.build_token_content(text)
+        return token, self._build_token_content(text)
 
 
-def is_committing(session: SessionView) -> bool:
+def is_committing(exchange: Exchange) -> bool:
     """Return whether the next thing that the server executes is a commit, which must not be canceled."""
-    for response in session.exchange.queue.pending():
+    for response in exchange.queue.pending():
         if response.is_simple or response.state in _EXECUTING_REPLIES:
             return response.token is not None or response.is_token_statement or _is_commit(response.sql)
     return False
 
 
-def may_have_untracked_effects(session: SessionView) -> bool:
+def may_have_untracked_effects(exchange: Exchange, links: ServerLinks) -> bool:
     """Return whether the open transaction can take effect even though the WAL has no commit with its token.
 
     A remote server commits before the local one, and a routine that only notifies leaves the transaction without an XID
     until its commit.
     """
-    queue = session.exchange.queue
-    ratings = _rate_untracked(session)
+    queue = exchange.queue
+    ratings = _rate_untracked(links)
     may_lack_xid = queue.status != m.IDLE and queue.writes != Writes.CERTAIN
     return WRITES_REMOTELY in ratings or (may_lack_xid and NOTIFIES in ratings)
 
 
-def may_write_remotely(session: SessionView) -> bool:
+def may_write_remotely(links: ServerLinks) -> bool:
     """Return whether the open transaction may have used dblink or a foreign table."""
-    return WRITES_REMOTELY in _rate_untracked(session)
+    return WRITES_REMOTELY in _rate_untracked(links)
 
 
-def _rate_untracked(session: SessionView) -> list[int]:
-    objects = session.link.catalog.hazards.untracked
+def _rate_untracked(links: ServerLinks) -> list[int]:
+    objects = links.current.catalog.hazards.untracked
     if objects is None:
         return []
-    texts = session.link.activity.list_all_texts()
+    texts = links.current.activity.list_all_texts()
     return list(objects.risks.values()) if texts is None else [objects.rate(text.lower(), text) for text in texts]
 
 
-def apply_synthesized(session: SessionView, pending: Iterable[PendingResponse]) -> None:
+def apply_synthesized(exchange: Exchange, pending: Iterable[PendingResponse]) -> None:
     """Update the prepared statements as the responses of `build_committed_response` imply."""
     for response in pending:
         if response.state is ResponseState.PARSE and not response.is_hidden:
-            session.exchange.requests.on_complete(session.exchange.state, m.PARSE_COMPLETE, response, b"", 0, 0)
+            exchange.requests.on_complete(exchange.state, m.PARSE_COMPLETE, response, b"", 0, 0)
         elif response.is_simple:
-            session.exchange.state.remove_prepared(b"")
+            exchange.state.remove_prepared(b"")
 
 
 def _is_commit(sql: bytes | None) -> bool:

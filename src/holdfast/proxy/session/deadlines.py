@@ -109,10 +109,10 @@ def _may_change_application_name(session: Session) -> bool:
 
 def _terminate_on_timeout(session: Session, limit: str, *, is_idle: bool) -> bool:
     """End the session for exceeding the limit that ``limit`` describes; return False if it is committing."""
-    if is_committing(session):
+    if is_committing(session.exchange):
         return False
     if is_idle:
         session.terminate(build_idle_timeout_error(limit))
     else:
-        session.terminate(build_statement_timeout_error(limit, may_commit=may_commit(session)))
+        session.terminate(build_statement_timeout_error(limit, may_commit=may_commit(session.exchange, session.links)))
     return True

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import filterfalse
+
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.prerequisites import is_lone_begin
 from holdfast.proxy.protocol.request import STREAMED_CLIENT_MESSAGES
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import ResponseQueue
@@ -47,6 +50,13 @@ class Exchange:
     @property
     def queue(self) -> ResponseQueue:
         return self.replies.queue
+
+    def find_running_sql(self) -> bytes | None:
+        if self.fast_batch.data:
+            return self.fast_batch.text
+        texts = [response.sql for response in self.replies.queue.pending() if response.sql is not None]
+        # The server sends the response to a BEGIN only at the end of its batch.
+        return next(filterfalse(is_lone_begin, texts), texts[0] if texts else None)
 
     def record_for_replay(self, data: bytes) -> None:
         """Add client messages that are being forwarded to the record, if there is one."""

@@ -10,7 +10,8 @@ from typing import Final
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.server_links import ServerLinks
 
 RESTORED_NOTICE: Final = m.ErrorReport(
     "WARNING",
@@ -21,11 +22,11 @@ RESTORED_NOTICE: Final = m.ErrorReport(
 ).encode(m.NOTICE)
 
 
-def list_fatal_pins(session: SessionView) -> list[str]:
+def list_fatal_pins(exchange: Exchange, links: ServerLinks) -> list[str]:
     """Return the pins that end the session if its server is lost."""
-    state = session.exchange.state
-    endpoint = session.endpoint
-    login = session.login
+    state = exchange.state
+    endpoint = links.endpoint
+    login = links.login
     is_restored = (
         state.channels
         and endpoint.kind is EndpointKind.WRITE

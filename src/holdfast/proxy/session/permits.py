@@ -73,6 +73,10 @@ class Permits:
         self.admission = permit
         self.version = SINGLE_USE_VERSION if requested_class else endpoint.admission.version
 
+    def set_throttled(self, is_throttled: bool) -> None:
+        """Record whether the session waits for a throttled query, or runs it."""
+        self.admission.is_throttled = is_throttled
+
     def get_quarantine_permit(self) -> QuarantinePermit:
         self.quarantine = self.quarantine or QuarantinePermit()
         return self.quarantine

@@ -19,8 +19,9 @@ from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.session.decisions import Decision, Reject, Stall, Wait
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.restart import plan_move
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 _SearchResult = ServerConnection | Reject | None
 """A connection to another server, an error, or None to keep the present server."""
@@ -29,10 +30,11 @@ _SearchResult = ServerConnection | Reject | None
 class Placement:
     """Server selection for the token or snapshot of a session on the read-only port."""
 
-    __slots__ = ("_is_placed", "_session", "_snapshot", "_token")
+    __slots__ = ("_exchange", "_is_placed", "_links", "_snapshot", "_token")
 
-    def __init__(self, session: SessionView) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks) -> None:
+        self._exchange = exchange
+        self._links = links
         self._token: EpochLsn | None = None  # the highest that the session has set, or is setting
         self._snapshot = b""  # already located for this transaction
         self._is_placed = False  # the server of this transaction has been chosen
@@ -48,20 +50,18 @@ class Placement:
 
     def reset(self) -> None:
         """Forget the last transaction's placement, and take the token from the session's settings."""
-        session = self._session
-        token = get_wait_for_token(session.exchange.state.proxy_settings, session.login.parameters)
+        token = get_wait_for_token(self._exchange.state.proxy_settings, self._links.login.parameters)
         self._token = None if token is None else EpochLsn(*token)
         self._snapshot = b""
         self._is_placed = False
 
     def decide(self, request: Request, server: ServerConnection) -> Decision:
         """Hold the message unless ``server`` has the WAL position or snapshot that it needs."""
-        session = self._session
-        queue = session.exchange.queue
+        queue = self._exchange.queue
         if queue.is_skipping:
             return None
         prerequisites = read_prerequisites(
-            request.buffer, request.start, session.exchange.requests.texts, entire_batch=queue.is_between_statements
+            request.buffer, request.start, self._exchange.requests.texts, entire_batch=queue.is_between_statements
         )
         if prerequisites.token is not None:
             self._token = max(filter(None, (self._token, EpochLsn(*prerequisites.token))))
@@ -74,58 +74,55 @@ class Placement:
         return Wait(partial(self._relocate, server, snapshot))
 
     def _must_wait(self, server: ServerConnection, prerequisites: Prerequisites) -> bool:
-        session = self._session
         if self._token is None or not prerequisites.may_read:
             return False
-        if not session.endpoint.replicas.has_replayed(server.target, self._token, server.opened_tick):
+        if not self._links.endpoint.replicas.has_replayed(server.target, self._token, server.opened_tick):
             return True
         if (
             self._is_placed
-            or session.exchange.state.pins
-            or not (session.exchange.queue.is_idle and session.endpoint.has_better_target(server))
+            or self._exchange.state.pins
+            or not (self._exchange.queue.is_idle and self._links.endpoint.has_better_target(server))
         ):
             return False
         return any(
-            not target.is_same(server.target) for target in session.endpoint.find_caught_up_targets(self._token)[:1]
+            not target.is_same(server.target) for target in self._links.endpoint.find_caught_up_targets(self._token)[:1]
         )
 
     async def _relocate(self, server: ServerConnection, snapshot: bytes) -> _SearchResult:
         """Find the server for ``snapshot``, or else for the token. Raises `ServerRefusedError`."""
-        session = self._session
         result = await (self._find_snapshot(server, snapshot) if snapshot else self._find_position(server))
-        if isinstance(result, ServerConnection) and session.server is not server:  # its pool slot is gone
+        if isinstance(result, ServerConnection) and self._links.server is not server:  # its pool slot is gone
             result.close()
             result = None
-        if isinstance(result, ServerConnection) and session.link.pool_handle is not None:
-            session.link.pool_handle.pool.add_connection(result, replaces_existing=True)
-        self._is_placed = session.server is server and not isinstance(result, Reject)
+        if isinstance(result, ServerConnection) and self._links.current.pool_handle is not None:
+            self._links.current.pool_handle.pool.add_connection(result, replaces_existing=True)
+        self._is_placed = self._links.server is server and not isinstance(result, Reject)
         if not self._is_placed:
             self._snapshot = b""
         return result
 
     async def _find_snapshot(self, server: ServerConnection, snapshot: bytes) -> _SearchResult:
-        session = self._session
-        if plan_move(session) is None:
+        if plan_move(self._exchange, self._links) is None:
             return None
-        targets = await session.endpoint.find_snapshot_exporters(snapshot, session.login.parameters)
+        targets = await self._links.endpoint.find_snapshot_exporters(snapshot, self._links.login.parameters)
         if len(targets) > 1:  # identifiers are unique only within one server
             return Reject(build_ambiguous_snapshot_error(snapshot.decode()))
         if not targets or targets[0].is_same(server.target):
             return None
-        return await session.endpoint.connect(targets[0], session.links)
+        return await self._links.endpoint.connect(targets[0], self._links)
 
     async def _find_position(self, server: ServerConnection) -> _SearchResult:
         """Wait for the present server, or connect to another that has the token: the primary only after the wait."""
-        endpoint = self._session.endpoint
+        endpoint = self._links.endpoint
         token = self._token
         assert token is not None
-        can_move = plan_move(self._session) is not None
+        can_move = plan_move(self._exchange, self._links) is not None
         wait_ms = endpoint.routing.policy.read_wait_timeout_ms
         poll_ms = ProxyTimeouts.fast_poll_window_ms
         limit_ms = max(wait_ms, endpoint.settings.timeouts.hold_timeout_ms) if can_move else wait_ms
         began_s = time.monotonic()
         may_stay = endpoint.replicas.has_replayed(server.target, token, server.opened_tick)
-        while self._session.server is server:
+        while self._links.server is server:
             waited_ms = (time.monotonic() - began_s) * 1000
             # A new connection only lacks a sample that was taken after it was opened; so would the next one.
             is_unproved = not may_stay and endpoint.replicas.has_replayed(server.target, token)
@@ -134,7 +131,7 @@ class Placement:
                     break
                 if waited_ms < (wait_ms if target.is_primary else min(wait_ms, poll_ms)) and not may_stay:
                     continue
-                if (new_server := await endpoint.connect(target, self._session.links)) is not None:
+                if (new_server := await endpoint.connect(target, self._links)) is not None:
                     return new_server
             if may_stay:
                 break
@@ -151,6 +148,6 @@ class Placement:
 
     def _is_foreign(self, token: EpochLsn) -> bool:
         """Return whether waiting is useless. In a switchover, a token can arrive before the new cluster state."""
-        endpoint = self._session.endpoint
+        endpoint = self._links.endpoint
         is_current = endpoint.lease_deadline.is_valid() and not endpoint.routing.is_switchover_pending()
         return is_current and endpoint.routing.is_foreign_epoch(token.epoch)

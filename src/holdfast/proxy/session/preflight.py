@@ -24,8 +24,9 @@ from holdfast.proxy.protocol.statement_descriptions import (
     has_fixed_shape,
     rate_shape_change,
 )
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 _PROBE_STATEMENT_NAME: Final = b"holdfast_probe"
 _BIND: Final = bytes((m.BIND,))
@@ -43,10 +44,11 @@ class StalledMessage:
 class Preflight:
     """A session's stalls, and the recording and verification of the shapes of its prepared statements."""
 
-    __slots__ = ("_next_describe", "_probe", "_session", "is_proxy_batch")
+    __slots__ = ("_exchange", "_links", "_next_describe", "_probe", "is_proxy_batch")
 
-    def __init__(self, session: SessionView) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks) -> None:
+        self._exchange = exchange
+        self._links = links
         self.is_proxy_batch = False  # the open batch has no message of the client yet
         self._probe: PendingResponse | None = None  # the Describe that the stalled message waits for
         self._next_describe: tuple[bytes | None, bytes | None] | None = None
@@ -56,30 +58,30 @@ class Preflight:
 
     def begin_stall(self, injected: OutgoingMessages, message: bytes) -> tuple[StalledMessage, bytes]:
         """Return the stall that holds ``message``, and the bytes to send to the server meanwhile."""
-        self.is_proxy_batch |= not self._session.exchange.queue.in_batch
+        self.is_proxy_batch |= not self._exchange.queue.in_batch
         stall = StalledMessage(message, was_in_batch=not self.is_proxy_batch)
-        return stall, register_injected(self._session.exchange.queue, injected) + m.message(m.FLUSH)
+        return stall, register_injected(self._exchange.queue, injected) + m.message(m.FLUSH)
 
     def end_stall(self, stall: StalledMessage) -> None:
         message = stall.message
-        if self._session.exchange.queue.is_skipping:
+        if self._exchange.queue.is_skipping:
             self._probe = None
             if message.startswith(b"Q") and not stall.was_in_batch:
                 message = m.SYNC_MESSAGE  # the client has received the error, and needs only ReadyForQuery
         if message:
-            self._session.exchange.parser.push_back(message)
+            self._exchange.parser.push_back(message)
 
     def abandon_stall(self, stall: StalledMessage) -> None:
         """Disregard the proxy's own messages to a lost server: the stalled message was never sent."""
         self.end_stall(stall)
         self._probe = None
-        self._session.exchange.replies.abandon_injected(stall.was_in_batch)
+        self._exchange.replies.abandon_injected(stall.was_in_batch)
 
     def close_forgotten(self, bind: bytes) -> bytes:
         """Return a Close if ``bind``, whose text is unknown, could reach a statement that a rejected Parse replaced."""
-        if _parse_statement_name(bind) != b"" or b"" in self._session.exchange.state.prepared:
+        if _parse_statement_name(bind) != b"" or b"" in self._exchange.state.prepared:
             return b""
-        return register_injected(self._session.exchange.queue, [_build_close(b"")])
+        return register_injected(self._exchange.queue, [_build_close(b"")])
 
     def record_shape(self, response: PendingResponse, buffer: bytes, end: int) -> bytes:
         """Return a Describe to send after a forwarded Parse; nothing if the client's next message is one."""
@@ -93,7 +95,7 @@ class Preflight:
             self._next_describe = name, response.created_name
         elif name or not buffer.startswith(_BIND, end):
             return register_injected(
-                self._session.exchange.queue,
+                self._exchange.queue,
                 [_build_describe(response.created_name or name, name, response.created_name)],
             )
         return b""
@@ -103,17 +105,16 @@ class Preflight:
 
         The session must be idle, so that an error aborts nothing.
         """
-        session = self._session
-        state = session.exchange.state
+        state = self._exchange.state
         injected: OutgoingMessages = []
         for name in state.take_undescribed():
             injected += [
                 _build_describe(name, name, None),
                 (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
             ]
-        if not injected or session.server is None:
+        if not injected or self._links.server is None:
             return None
-        session.server.write(register_injected(session.exchange.queue, injected))
+        self._links.server.write(register_injected(self._exchange.queue, injected))
         return StalledMessage(b"", was_in_batch=False)
 
     def verify_shape(
@@ -123,15 +124,14 @@ class Preflight:
 
         The client's next message is at ``buffer[end:]``.
         """
-        session = self._session
         probe = self._probe
         self._probe = None
-        state = session.exchange.state
+        state = self._exchange.state
         name = _parse_statement_name(message)
         is_sql = name is None
         if is_sql and state.stale:
-            name = _parse_executed_name(session.exchange.requests.get_sql(message[0], message, 0, len(message)) or b"")
-        if name is None or session.exchange.queue.is_skipping:
+            name = _parse_executed_name(self._exchange.requests.get_sql(message[0], message, 0, len(message)) or b"")
+        if name is None or self._exchange.queue.is_skipping:
             return None
         shape = state.shapes.get(name, b"")
         if state.is_outdated(name):
@@ -146,15 +146,15 @@ class Preflight:
             return [_build_describe(CHANGED_MARKER, None, None)]
         if name in state.stale:
             return self._restore_stale(name, shape, is_verified=probe is not None)
-        if session.link.pool_handle is None or is_sql:
+        if self._links.current.pool_handle is None or is_sql:
             return None
-        return self._verify_shared(session.link.pool_handle.names, name, backend_state)
+        return self._verify_shared(self._links.current.pool_handle.names, name, backend_state)
 
     def _verify_shared(
         self, names: PreparedStatementMap, name: bytes, backend_state: BackendState
     ) -> OutgoingMessages | None:
-        state = self._session.exchange.state
-        response_queue = self._session.exchange.queue
+        state = self._exchange.state
+        response_queue = self._exchange.queue
         shape = state.shapes.get(name, b"")
         if names.is_ready(name, shape, backend_state, response_queue, state.settings_key):
             return None
@@ -171,9 +171,8 @@ class Preflight:
 
     def _prepare_outdated(self, name: bytes, shape: bytes, backend_state: BackendState) -> OutgoingMessages | None:
         """Prepare and describe a statement again. The locks that this takes fix its shape for the transaction."""
-        session = self._session
-        state = session.exchange.state
-        queue = session.exchange.queue
+        state = self._exchange.state
+        queue = self._exchange.queue
         if queue.head is not None:
             return []  # a pending message may deallocate it
         if queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated:
@@ -182,8 +181,8 @@ class Preflight:
             state.unmark_stale(name)
             return None
         definition = build_definition(state.prepared[name], shape)
-        if session.link.pool_handle is not None and name not in state.prepared_by_sql:
-            names = session.link.pool_handle.names
+        if self._links.current.pool_handle is not None and name not in state.prepared_by_sql:
+            names = self._links.current.pool_handle.names
             names.reconcile(state.prepared)
             names.is_ready(name, shape, backend_state, queue, state.settings_key)  # applies the settings key
             shared, injected = names.prepare_again(name, definition, backend_state)
@@ -202,12 +201,11 @@ class Preflight:
 
     def _restore_stale(self, name: bytes, shape: bytes, *, is_verified: bool) -> OutgoingMessages | None:
         """Try a stale statement under a scratch name, then let it replace its placeholder."""
-        session = self._session
-        if session.exchange.queue.head is not None:
+        if self._exchange.queue.head is not None:
             return []  # a pending message may deallocate it
-        definition = build_definition(session.exchange.state.prepared[name], shape)
+        definition = build_definition(self._exchange.state.prepared[name], shape)
         if is_verified:
-            session.exchange.state.unmark_stale(name)
+            self._exchange.state.unmark_stale(name)
             return [_build_close(name), _build_parse(name, definition)]
         describe, self._probe = _build_describe(_PROBE_STATEMENT_NAME, None, None)
         injected: OutgoingMessages = [

@@ -16,7 +16,8 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
 from holdfast.proxy.session.decisions import Decision, Reject, Stall
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.server_links import ServerLinks
 
 _WRITE_ATTEMPT_ERROR: Final = m.error(
     "25006",
@@ -34,19 +35,19 @@ _SINGLE_TRANSACTION_COMMANDS: Final = frozenset(
 """Commands that begin no further transaction, unlike CALL outside a block. The empty one stands for a parenthesis."""
 
 
-def find_drop_reason(session: SessionView, server: ServerConnection) -> str | None:
+def find_drop_reason(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> str | None:
     """Return `Endpoint.get_drop_reason`, with regard to the session's work in progress."""
-    endpoint = session.endpoint
-    if endpoint.is_promoted(server) and not _stays_read_only(session.exchange.queue, None):
+    endpoint = links.endpoint
+    if endpoint.is_promoted(server) and not _stays_read_only(exchange.queue, None):
         return f"{server.target.node} is being promoted"
-    return endpoint.get_drop_reason(server, is_read_only=session.link.routed is not None)
+    return endpoint.get_drop_reason(server, is_read_only=links.current.routed is not None)
 
 
-def check_request(session: SessionView, server: ServerConnection, request: Request) -> Decision:
+def check_request(exchange: Exchange, links: ServerLinks, server: ServerConnection, request: Request) -> Decision:
     """Let a message pass to a promoted standby only if it is known to run in a read-only transaction."""
-    queue = session.exchange.queue
-    is_routed = session.link.routed is not None
-    if session.endpoint.get_drop_reason(server, is_read_only=is_routed) is not None:
+    queue = exchange.queue
+    is_routed = links.current.routed is not None
+    if links.endpoint.get_drop_reason(server, is_read_only=is_routed) is not None:
         return Reject(_WRITE_ATTEMPT_ERROR)
     # The queue does not record the end of a transaction that has begun in the same batch.
     is_unrecorded = request.kind == m.EXECUTE and queue.status == m.IDLE and not is_routed

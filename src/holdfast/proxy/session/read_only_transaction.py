@@ -22,8 +22,9 @@ from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.decisions import Decision, Stall, Wait
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.restart import plan_move
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 _ENDS: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
 _REFUSAL_SQL: Final = build_error_statement(
@@ -58,10 +59,11 @@ class ReadOnlyTransaction:
     It is also followed on the primary, so that it does not count as a write and keep the next one from the standbys.
     """
 
-    def __init__(self, session: SessionView, source: StandbySource) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks, source: StandbySource) -> None:
+        self._exchange = exchange
+        self._links = links
         self._source = source
-        self._primary_catalog = session.link.catalog
+        self._primary_catalog = self._links.current.catalog
         self.is_open = False
         """True while every message must pass through `decide`."""
         self._is_placed = False
@@ -80,7 +82,7 @@ class ReadOnlyTransaction:
 
     def try_open(self, data: bytes) -> bool:
         """Follow the transaction that ``data`` begins, if it is read-only. The session must be idle."""
-        if not _begins_transaction(data, 0, self._session.exchange.requests.texts):
+        if not _begins_transaction(data, 0, self._exchange.requests.texts):
             return False
         self.is_open = True
         self._is_placed = self._has_failed
@@ -103,9 +105,8 @@ class ReadOnlyTransaction:
 
     def decide(self, request: Request) -> Decision:
         """Place the transaction on a standby, and move it to the primary or fail it if a statement needs that."""
-        session = self._session
-        queue = session.exchange.queue
-        is_on_standby = session.link.routed is not None
+        queue = self._exchange.queue
+        is_on_standby = self._links.current.routed is not None
         if queue.is_skipping:
             return None
         if self._is_end_sent and is_on_standby:
@@ -121,14 +122,14 @@ class ReadOnlyTransaction:
             if not queue.is_between_statements:
                 return self._end_batch()
             ends_next = not _ENDS.isdisjoint(controls[:1]) and b"chain" not in sql.lower()
-            if (move := plan_move(session, ends_next=ends_next)) is not None:
+            if (move := plan_move(self._exchange, self._links, ends_next=ends_next)) is not None:
                 return move
             if need is PrimaryNeed.REQUIRED:
                 return Stall(build_hidden_command(_REFUSAL_SQL))
         if is_on_standby and self._source.needs_current_data and (decision := self._await_commits(request)):
             return decision
         is_outside = queue.is_idle and not _begins_transaction(
-            request.buffer, request.start, session.exchange.requests.texts
+            request.buffer, request.start, self._exchange.requests.texts
         )
         if not is_on_standby and (need or self._is_end_sent or is_outside):
             self._source.record_write()
@@ -143,7 +144,7 @@ class ReadOnlyTransaction:
 
     def _await_commits(self, request: Request) -> Decision:
         """Delay a message that may take a snapshot, until the standby has the commits from before it arrived."""
-        queue = self._session.exchange.queue
+        queue = self._exchange.queue
         sql = request.sql or b""
         facts = analyze(sql)
         if not _ENDS.isdisjoint(facts.controls):  # the transaction may be chained
@@ -162,7 +163,7 @@ class ReadOnlyTransaction:
         if not queue.is_between_statements:
             return self._end_batch()
         self._is_behind = False
-        return plan_move(self._session) or Stall(build_hidden_command(_BEHIND_SQL))
+        return plan_move(self._exchange, self._links) or Stall(build_hidden_command(_BEHIND_SQL))
 
     async def _catch_up(self) -> None:
         count = self._input_count
@@ -172,29 +173,31 @@ class ReadOnlyTransaction:
             self._is_behind = True
 
     def _is_session_eligible(self) -> bool:
-        state = self._session.exchange.state
+        state = self._exchange.state
         return not (state.prepared_by_sql or state.stale - state.outdated)
 
     def _rate(self, request: Request) -> PrimaryNeed:
-        session = self._session
         sql = request.sql or b""
         if (
             b"set" in sql.lower()
             and read_prerequisites(
-                request.buffer, request.start, session.exchange.requests.texts, entire_batch=False
+                request.buffer, request.start, self._exchange.requests.texts, entire_batch=False
             ).token
         ):
             return PrimaryNeed.REQUIRED
         need, code = rate_statements(sql)
-        if session.endpoint.quarantine.is_enabled and session.endpoint.quarantine.is_quarantined(sql, session.login):
+        if self._links.endpoint.quarantine.is_enabled and self._links.endpoint.quarantine.is_quarantined(
+            sql, self._links.login
+        ):
             need = max(need, PrimaryNeed.PREFERRED)
         return max(
-            need, *(_rate_objects(catalog, code, sql) for catalog in (session.link.catalog, self._primary_catalog))
+            need,
+            *(_rate_objects(catalog, code, sql) for catalog in (self._links.current.catalog, self._primary_catalog)),
         )
 
     def _end_batch(self) -> Stall:
         """Await the pending responses, and then end the client's batch to learn the transaction status."""
-        return Stall() if self._session.exchange.queue.head is not None else Stall([build_hidden_sync()])
+        return Stall() if self._exchange.queue.head is not None else Stall([build_hidden_sync()])
 
 
 def _begins_transaction(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bool:

@@ -40,9 +40,11 @@ from holdfast.proxy.protocol.stateful_objects import Hazards
 from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica, RoutedWork
 from holdfast.proxy.session.decisions import Reject, Wait
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.permits import Permits
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
+from holdfast.proxy.session.server_links import ServerLinks
 from holdfast.proxy.session.throttling import SessionThrottling
-from holdfast.proxy.session.view import SessionView
 
 log = structlog.get_logger(__name__)
 
@@ -63,21 +65,27 @@ class ReadRouter:
 
     def __init__(
         self,
-        session: SessionView,
+        exchange: Exchange,
+        links: ServerLinks,
+        permits: Permits,
         route: ReadRoute,
         get_throttling: Callable[[], SessionThrottling],
+        is_unblocked: Callable[[], bool],
         *,
         prefers_standbys: bool = False,
     ) -> None:
-        self._session = session
+        self._exchange = exchange
+        self._links = links
+        self._permits = permits
         self._get_throttling = get_throttling
+        self._is_unblocked = is_unblocked
         self._route = route
         self._prefers_standbys = prefers_standbys
         self._has_missed_standbys = False
-        self._replicas = session.endpoint.replicas
+        self._replicas = self._links.endpoint.replicas
         self._eligibility_cache = self._replicas.eligibility_cache
-        login = session.login
-        self._database = session.endpoint.databases.get(login.database)
+        login = self._links.login
+        self._database = self._links.endpoint.databases.get(login.database)
         self._application_name = login.parameters.get("application_name", "")
         self._batch = FastBatch()
         self._may_write = True
@@ -90,7 +98,7 @@ class ReadRouter:
         """The session's `SessionState.ddl_count` when it last checked each standby's catalog."""
         self._role_defaults: frozenset[tuple[bytes | None, ...]] | None = None
         """The `role_defaults` of the session's own connection, or else those at its first routed work."""
-        self.transaction = ReadOnlyTransaction(session, self)
+        self.transaction = ReadOnlyTransaction(self._exchange, self._links, self)
 
     def route(self, data: bytes) -> RoutedWork | Wait | None:
         """Return the standby connection for new input that is a single read, or a wait for one; otherwise None."""
@@ -98,12 +106,12 @@ class ReadRouter:
             self._may_write |= not self.transaction.is_open
             return None
         self._end_write()
-        if (own := self._session.server) is not None and own.role_defaults is not None:
+        if (own := self._links.server) is not None and own.role_defaults is not None:
             self._role_defaults = own.role_defaults
         self.transaction.close()
         self._has_missed_standbys = False
         batch = self._batch
-        if batch.try_begin(data, self._session.exchange.requests.texts) and self._is_read_only(batch):
+        if batch.try_begin(data, self._exchange.requests.texts) and self._is_read_only(batch):
             text = batch.text
             is_eligible = self._is_enabled and self._may_use_standby(text) and not self._needs_own_server(batch)
             result = self._route_read(text) if is_eligible else None
@@ -133,9 +141,7 @@ class ReadRouter:
     def on_read_answered(self, read: RoutedWork) -> None:
         """Count a single read whose response the client has received."""
         if not read.sqlstate:
-            self._eligibility_cache.record_success(
-                self._session.links.pool_key, self._session.exchange.state.settings_key, read.text
-            )
+            self._eligibility_cache.record_success(self._links.pool_key, self._exchange.state.settings_key, read.text)
         self._count_on_standby(read)
 
     def on_read_failed(self, read: RoutedWork) -> None:
@@ -148,7 +154,7 @@ class ReadRouter:
         self._record_hidden_error(read)
         canary = self._replicas.canary
         if canary is None or not canary.is_on_canary(read.server):  # its errors say nothing about the other standbys
-            self._eligibility_cache.record_failure(self._session.links.pool_key, read.text, read.sqlstate)
+            self._eligibility_cache.record_failure(self._links.pool_key, read.text, read.sqlstate)
 
     def _record_hidden_error(self, work: RoutedWork) -> None:
         if self._replicas.canary is not None and work.text:
@@ -161,43 +167,38 @@ class ReadRouter:
 
     def _record_primary_read(self, text: bytes) -> None:
         """Treat a read on the primary as a possible write, unless a standby has executed the same statement."""
-        if not self._eligibility_cache.has_succeeded(
-            self._session.links.pool_key, self._session.exchange.state.settings_key, text
-        ):
+        if not self._eligibility_cache.has_succeeded(self._links.pool_key, self._exchange.state.settings_key, text):
             self._may_write = True
 
     def _is_read_only(self, batch: FastBatch) -> bool:
         if batch.bind_end and not batch.parse_end:  # the last Parse under this name may have failed
-            parse_message = self._session.exchange.state.prepared.get(batch.name, b"")
+            parse_message = self._exchange.state.prepared.get(batch.name, b"")
             sql_offset = HEADER_BYTES + len(batch.name) + 1
             if parse_message[:1] != _PARSE or not parse_message.startswith(batch.sql + b"\0", sql_offset):
                 return False
-        return is_read_only(batch.text) and not self._eligibility_cache.is_known_write(
-            self._session.links.pool_key, batch.text
-        )
+        return is_read_only(batch.text) and not self._eligibility_cache.is_known_write(self._links.pool_key, batch.text)
 
     def _needs_own_server(self, batch: FastBatch) -> bool:
         """Return whether the batch prepares a statement for later use, or uses one that must be prepared again."""
         if batch.parse_end:
             return bool(batch.name) or not batch.bind_end
-        return not batch.is_simple and batch.name in self._session.exchange.state.stale
+        return not batch.is_simple and batch.name in self._exchange.state.stale
 
     def _is_between_transactions(self) -> bool:
-        session = self._session
-        queue = session.exchange.queue
+        queue = self._exchange.queue
         return (
-            not session.exchange.fast_batch.data
-            and session.link.routed is None
+            not self._exchange.fast_batch.data
+            and self._links.current.routed is None
             and queue.status == m.IDLE
             and queue.is_settled
-            and session.is_unblocked()
-            and session.exchange.replies.is_between_messages
-            and session.exchange.parser.is_empty
+            and self._is_unblocked()
+            and self._exchange.replies.is_between_messages
+            and self._exchange.parser.is_empty
         )
 
     @property
     def _is_auto(self) -> bool:
-        proxy_settings = self._session.exchange.state.proxy_settings
+        proxy_settings = self._exchange.state.proxy_settings
         if not proxy_settings:
             return self._route is ReadRoute.AUTO
         return (get_proxy_setting(proxy_settings, ROUTE) or self._route.value) == AUTO
@@ -206,7 +207,7 @@ class ReadRouter:
     def _is_enabled(self) -> bool:
         if self._is_auto:
             return True
-        return self._prefers_standbys and not get_proxy_setting(self._session.exchange.state.proxy_settings, ROUTE)
+        return self._prefers_standbys and not get_proxy_setting(self._exchange.state.proxy_settings, ROUTE)
 
     @property
     def needs_current_data(self) -> bool:
@@ -220,30 +221,29 @@ class ReadRouter:
 
     def _may_use_standby(self, text: bytes) -> bool:
         """Return whether the statement needs no state of the session's own server and is eligible for a standby."""
-        session = self._session
-        quarantine = session.endpoint.quarantine
+        quarantine = self._links.endpoint.quarantine
         return (
-            not session.exchange.state.pins
-            and not (session.link.pool_handle is not None and session.exchange.state.prepared_by_sql)
-            and (session.server is None or session.server.is_settled)
+            not self._exchange.state.pins
+            and not (self._links.current.pool_handle is not None and self._exchange.state.prepared_by_sql)
+            and (self._links.server is None or self._links.server.is_settled)
             and self._keeps_isolation()
-            and not _needs_primary(session.link.catalog.hazards, text)
-            and session.exchange.replies.reported_parameters.get("standard_conforming_strings") == "on"
-            and not session.endpoint.databases.is_database_paused(session.login.database)
-            and not session.endpoint.databases.holds.is_draining
-            and not self._eligibility_cache.has_failed(self._session.links.pool_key, text)
+            and not _needs_primary(self._links.current.catalog.hazards, text)
+            and self._exchange.replies.reported_parameters.get("standard_conforming_strings") == "on"
+            and not self._links.endpoint.databases.is_database_paused(self._links.login.database)
+            and not self._links.endpoint.databases.holds.is_draining
+            and not self._eligibility_cache.has_failed(self._links.pool_key, text)
             and not self._eligibility_cache.have_settings_failed(
-                self._session.links.pool_key, session.exchange.state.settings_key
+                self._links.pool_key, self._exchange.state.settings_key
             )
-            and not (quarantine.is_enabled and quarantine.is_quarantined(text, self._session.login))
+            and not (quarantine.is_enabled and quarantine.is_quarantined(text, self._links.login))
         )
 
     def _keeps_isolation(self, standby: ServerConnection | None = None) -> bool:
         """Return whether a standby would use the session's default isolation level. None offers SERIALIZABLE."""
-        if setting := self._session.exchange.state.settings.get("default_transaction_isolation", "").lower():
+        if setting := self._exchange.state.settings.get("default_transaction_isolation", "").lower():
             return "serializable" not in setting and b"serializable".hex() not in setting
         # A shared connection may be older than the default of the role or database.
-        levels = {server.default_isolation for server in (self._session.server, standby) if server is not None}
+        levels = {server.default_isolation for server in (self._links.server, standby) if server is not None}
         return len(levels) <= 1 and b"serializable" not in levels
 
     def _get_required_positions(self) -> list[EpochLsn] | None:
@@ -259,7 +259,7 @@ class ReadRouter:
         return [position for position in (self._written_position, token) if position is not None]
 
     def _get_token_position(self) -> EpochLsn | None:
-        token = get_wait_for_token(self._session.exchange.state.proxy_settings, self._session.login.parameters)
+        token = get_wait_for_token(self._exchange.state.proxy_settings, self._links.login.parameters)
         return None if token is None else EpochLsn(*token)
 
     def _is_token_replayed(self, readable: list[ReadReplica]) -> bool:
@@ -287,17 +287,17 @@ class ReadRouter:
         counters.on_primary_no_standby += not readable
 
     def _try_acquire(self, standbys: list[ReadReplica], text: bytes) -> RoutedWork | None:
-        databases = self._session.endpoint.databases
+        databases = self._links.endpoint.databases
         for replica in standbys:
-            if (server := replica.pools.acquire(self._session.links.pool_key, self._application_name)) is not None:
+            if (server := replica.pools.acquire(self._links.pool_key, self._application_name)) is not None:
                 catalog = databases.get_catalog(
-                    self._session.links.pool_key.database, f"standby {replica.target.node}", is_for_routing=True
+                    self._links.pool_key.database, f"standby {replica.target.node}", is_for_routing=True
                 )
-                return RoutedWork(replica, replica.pools.get_pool(self._session.links.pool_key), server, catalog, text)
+                return RoutedWork(replica, replica.pools.get_pool(self._links.pool_key), server, catalog, text)
         return None
 
     def _route_read(self, text: bytes) -> RoutedWork | Wait | None:
-        if self._session.endpoint.throttle.may_delay_any and self._get_throttling().must_wait_to_route(text):
+        if self._links.endpoint.throttle.may_delay_any and self._get_throttling().must_wait_to_route(text):
             return Wait(partial(self._wait_for_throttle, text))
         if not self._is_auto:
             return Wait(partial(self._wait_for_read, text))
@@ -310,9 +310,7 @@ class ReadRouter:
                 return Wait(partial(self._wait_for_token, text))
             self._count_on_primary(readable, caught_up)
             return None
-        settings_steps = self._session.exchange.state.build_settings_diff(
-            read.server.backend_state, self._application_name
-        )
+        settings_steps = self._exchange.state.build_settings_diff(read.server.backend_state, self._application_name)
         has_defaults = self._has_own_defaults(read.server)
         if settings_steps or not has_defaults or self._lacks_own_ddl(read.catalog) or _is_catalog_due(read):
             read.give_back()  # a wait that is canceled before it starts could not release the connection
@@ -360,8 +358,8 @@ class ReadRouter:
     async def _wait_for_preferred(self, text: bytes) -> RoutedWork | None:
         """Acquire a standby connection for a class that prefers them. ``text`` is empty for a transaction."""
         replicas = self._replicas
-        admission = self._session.endpoint.admission
-        traffic_class = self._session.permit.traffic_class
+        admission = self._links.endpoint.admission
+        traffic_class = self._permits.admission.traffic_class
         is_shed = traffic_class in admission.shedding.classes
         limit_ms = replicas.policy.read_wait_timeout_ms
         if is_shed:  # the alternative is an error
@@ -374,7 +372,7 @@ class ReadRouter:
         try:
             async with asyncio.timeout(limit_ms / 1000):
                 while (is_shed or replicas.may_serve_reads) and self._may_use_standby(text or _ANY_TRANSACTION):
-                    may_be_deposed = self.needs_current_data and self._session.endpoint.is_lease_expired()
+                    may_be_deposed = self.needs_current_data and self._links.endpoint.is_lease_expired()
                     if not may_be_deposed and (work := self._try_acquire(caught_up, text)) is not None:
                         return work
                     if readable and not caught_up and self._awaits_flush():
@@ -393,16 +391,15 @@ class ReadRouter:
 
     async def wait_until_current(self) -> bool:
         """Wait until the transaction's standby has all commits up to now. Return False if it does not catch up."""
-        session = self._session
         replicas = self._replicas
-        work = session.link.routed
+        work = self._links.current.routed
         mark = replicas.mark_write()
         flush_deadline_s = time.monotonic() + ProxyTimeouts.standby_flush_wait_ms / 1000
         flush_mark: WriteMark | None = None
         position: EpochLsn | None = None
         with suppress(TimeoutError):
             async with asyncio.timeout(ProxyTimeouts.standby_statement_wait_ms / 1000):
-                while work is not None and work is session.link.routed:
+                while work is not None and work is self._links.current.routed:
                     position = position or replicas.primary.find_covering_position(mark)
                     if position is not None:
                         # The primary cannot take over. Asynchronous commits have had time to be flushed.
@@ -419,7 +416,7 @@ class ReadRouter:
 
     def _has_reached(self, work: RoutedWork, position: EpochLsn) -> bool:
         """Return whether a standby has replayed ``position`` or has been promoted, and no newer primary can exist."""
-        endpoint = self._session.endpoint
+        endpoint = self._links.endpoint
         primary = endpoint.routing.get_primary()
         target = work.server.target
         is_promoted = primary is not None and primary.node == target.node
@@ -455,7 +452,7 @@ class ReadRouter:
                     if (work := self._try_acquire(caught_up, b"")) is not None:
                         return work
                     if caught_up and not any(
-                        replica.pools.expects_connection(self._session.links.pool_key) for replica in caught_up
+                        replica.pools.expects_connection(self._links.pool_key) for replica in caught_up
                     ):
                         break
                     await replicas.wait_for_sample()
@@ -494,7 +491,7 @@ class ReadRouter:
         return server.role_defaults == current
 
     def _lacks_own_ddl(self, catalog: CatalogCache) -> bool:
-        return self._ddl_counts.get(catalog, 0) != self._session.exchange.state.ddl_count
+        return self._ddl_counts.get(catalog, 0) != self._exchange.state.ddl_count
 
     async def _refresh_catalog(self, work: RoutedWork) -> bool:
         """Read the standby's catalog if due. Return False if the objects that the work can use remain unknown."""
@@ -514,31 +511,29 @@ class ReadRouter:
 
         await work.server.inspect(refresh())
         if is_current and lacks_own_ddl:
-            self._ddl_counts[catalog] = self._session.exchange.state.ddl_count
+            self._ddl_counts[catalog] = self._exchange.state.ddl_count
         return is_current
 
     async def _apply_settings(self, work: RoutedWork) -> None:
-        state = self._session.exchange.state
+        state = self._exchange.state
         backend_state = work.server.backend_state
         work.server.detach()
         try:
             await work.server.replay(state.build_settings_diff(backend_state, self._application_name))
         except ServerRefusedError:
             self._record_hidden_error(work)
-            self._eligibility_cache.record_settings_failure(
-                self._session.links.pool_key, state.settings_key, _NOT_SUPPORTED
-            )
+            self._eligibility_cache.record_settings_failure(self._links.pool_key, state.settings_key, _NOT_SUPPORTED)
             raise
         backend_state.record_settings(state.settings, self._application_name)
 
     def _accept(self, work: RoutedWork) -> RoutedWork | None:
         """Return ``work`` if its connection can stand in for the session's own; otherwise give that back."""
-        endpoint = self._session.endpoint
+        endpoint = self._links.endpoint
         server = work.server
         is_usable = server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
         needs_primary = bool(work.text) and _needs_primary(work.catalog.hazards, work.text)
         if needs_primary:
-            self._eligibility_cache.record_failure(self._session.links.pool_key, work.text, _NOT_SUPPORTED)
+            self._eligibility_cache.record_failure(self._links.pool_key, work.text, _NOT_SUPPORTED)
         has_settings = self._has_own_defaults(server) and self._keeps_isolation(server)
         if is_usable and not needs_primary and has_settings and self._align_parameters(work):
             work.catalog.record_standby_use(server)
@@ -550,7 +545,7 @@ class ReadRouter:
     def _align_parameters(self, work: RoutedWork) -> bool:
         """Return whether the client can interpret the standby's results with the parameters that it has been sent."""
         parameters = work.server.parameters
-        reported = self._session.exchange.replies.reported_parameters
+        reported = self._exchange.replies.reported_parameters
         if parameters == reported:
             return True
         # A client's pool may discard a connection that reports in_hot_standby.
@@ -560,9 +555,7 @@ class ReadRouter:
         if names:
             fix = "use the same values for these parameters on all nodes"
             log.warning("replica.parameter_mismatch", node=work.server.target.node, parameters=names, fix=fix)
-            self._eligibility_cache.record_failure(
-                self._session.links.pool_key, work.text or _ANY_TRANSACTION, _NOT_SUPPORTED
-            )
+            self._eligibility_cache.record_failure(self._links.pool_key, work.text or _ANY_TRANSACTION, _NOT_SUPPORTED)
         return not names
 
 

@@ -21,11 +21,15 @@ from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_tra
 from holdfast.proxy.protocol.request_timer import HELD, RequestTimer
 from holdfast.proxy.protocol.resend_rules import Action, Fact
 from holdfast.proxy.protocol.response_queue import ResponseState
+from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import apply_synthesized
 from holdfast.proxy.session.decisions import Restart
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fatal_errors import find_fatal_error
+from holdfast.proxy.session.permits import Permits
 from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.restart import EMPTY_TRANSACTION, Interruption
+from holdfast.proxy.session.server_links import ServerLinks
 from holdfast.proxy.session.transaction_replay import ReplayHost, TransactionReplay
 
 log = structlog.get_logger(__name__)
@@ -70,6 +74,12 @@ class RecoveryHost(ReplayHost, Protocol):
     """A session, with the operations that a recovery needs. `Session` describes them."""
 
     @property
+    def phase(self) -> Phase: ...
+
+    @property
+    def client(self) -> ClientConnection: ...
+
+    @property
     def timer(self) -> RequestTimer: ...
 
     def wait_for_facts(self, recovery: LossRecovery) -> None: ...
@@ -82,10 +92,20 @@ class RecoveryHost(ReplayHost, Protocol):
 class LossRecovery:
     """One recovery, which exists from the detachment of the lost server until it calls `end_recovery`."""
 
-    __slots__ = ("_interruption", "_session", "replay")
+    __slots__ = ("_exchange", "_interruption", "_links", "_permits", "_session", "replay")
 
-    def __init__(self, session: RecoveryHost, interruption: Interruption) -> None:
+    def __init__(
+        self,
+        session: RecoveryHost,
+        exchange: Exchange,
+        links: ServerLinks,
+        permits: Permits,
+        interruption: Interruption,
+    ) -> None:
         self._session = session
+        self._exchange = exchange
+        self._links = links
+        self._permits = permits
         self._interruption = interruption
         self.replay: TransactionReplay | None = None
 
@@ -102,31 +122,32 @@ class LossRecovery:
 
     def advance(self) -> None:
         """Carry out the action that the resend table gives for what is known now."""
-        session = self._session
         interruption = self._interruption
         action = interruption.next_action
         if action in (Action.RESEND, Action.RESEND_READ_ONLY):
-            session.endpoint.counters.reads_retried += action is Action.RESEND_READ_ONLY
-            session.exchange.state.on_connection_lost()
-            session.end_recovery(interruption.build_restart())
+            self._links.endpoint.counters.reads_retried += action is Action.RESEND_READ_ONLY
+            self._exchange.state.on_connection_lost()
+            self._session.end_recovery(interruption.build_restart())
         elif action in (Action.PROBE_SERVER, Action.RESOLVE_COMMIT):
-            session.wait_for_facts(self)
+            self._session.wait_for_facts(self)
         elif action is Action.AWAIT_PRIMARY:
-            self.replay = TransactionReplay(session, interruption, session.exchange.parser.take(), self._end_replay)
-            session.rewind(m.IDLE, *session.exchange.state.get_previous_prepared())
-            if session.exchange.record is not None:
-                session.exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
+            self.replay = TransactionReplay(
+                self._session, self._exchange, self._links, interruption, self._exchange.parser.take(), self._end_replay
+            )
+            self._session.rewind(m.IDLE, *self._exchange.state.get_previous_prepared())
+            if self._exchange.record is not None:
+                self._exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
         else:
             if (reason := interruption.ineligible_reason) is not None:
                 self._count_replay(reason)
-            session.end_recovery(self._apply_outcome())
+            self._session.end_recovery(self._apply_outcome())
 
     async def establish_facts(self) -> None:
         """Look up the outcome of the commit, or else find out whether the server is still running."""
         if Fact.MAY_RESOLVE in self._interruption.facts:
-            await self._interruption.resolve_commit(self._session)
+            await self._interruption.resolve_commit(self._links)
         else:
-            await self._interruption.probe_server(self._session)
+            await self._interruption.probe_server(self._links)
 
     def abandon(self) -> None:
         """Stop, because the session has ended."""
@@ -138,57 +159,51 @@ class LossRecovery:
 
     def _end_replay(self, replay: TransactionReplay) -> None:
         """End the recovery. After a failure, the session is in the state that it would have without a replay."""
-        session = self._session
-        if session.phase is not Phase.CLOSED:
+        if self._session.phase is not Phase.CLOSED:
             # The failure may have taken the client too, whose transaction could hold locks on the new primary.
-            session.client.abort_if_lost()
+            self._session.client.abort_if_lost()
             if self._try_defer_loss(replay):
                 return
         self._count_replay(replay.failure or ReplayResult.REPLAYED)
-        if session.phase is Phase.CLOSED:
+        if self._session.phase is Phase.CLOSED:
             self._record_response(ClientResponse.ROLLED_BACK_OR_REPLAYED)
-            session.end_recovery(None)
+            self._session.end_recovery(None)
         elif replay.failure is None:
             self._record_response(ClientResponse.REPLAYED)
-            session.end_recovery(Replayed(replay.unsent + replay.held_input))
+            self._session.end_recovery(Replayed(replay.unsent + replay.held_input))
         else:
-            session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)
-            session.exchange.parser.take()
-            session.exchange.parser.append(replay.held_input)
-            session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
-            session.end_recovery(self._apply_outcome())
+            self._session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)
+            self._exchange.parser.take()
+            self._exchange.parser.append(replay.held_input)
+            self._session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
+            self._session.end_recovery(self._apply_outcome())
 
     def _try_defer_loss(self, replay: TransactionReplay) -> bool:
         """Keep the session after a mismatch, if its client ends the transaction next, or may yet do so.
 
         Different results do not matter to a ROLLBACK, nor to the COMMIT of a transaction that has only read.
         """
-        session = self._session
         interruption = self._interruption
-        if (
-            replay.failure is not ReplayResult.MISMATCHED
-            or replay.plan.has_partial_batch
-            or session.exchange.state.pins
-        ):
+        if replay.failure is not ReplayResult.MISMATCHED or replay.plan.has_partial_batch or self._exchange.state.pins:
             return False
         may_commit = interruption.has_only_read
         upcoming = replay.unsent + replay.held_input
         is_ending = ends_lost_transaction(read_first_executed(upcoming, 0, interruption.texts), may_commit=may_commit)
         if not (is_ending or interruption.was_idle_in_transaction):
             return False
-        session.rewind(m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, *replay.prepared_at_loss)
-        session.exchange.parser.take()
-        session.exchange.parser.append(upcoming)
+        self._session.rewind(m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, *replay.prepared_at_loss)
+        self._exchange.parser.take()
+        self._exchange.parser.append(upcoming)
         self._count_replay(ReplayResult.REPLAYED if is_ending else ReplayResult.MISMATCHED)
         if not is_ending:
             self._record_loss()
-        session.end_recovery(DeferredLoss(interruption.reason, EMPTY_TRANSACTION if may_commit else None))
+        self._session.end_recovery(DeferredLoss(interruption.reason, EMPTY_TRANSACTION if may_commit else None))
         return True
 
     def _count_replay(self, result: ReplayResult | IneligibleReason) -> None:
-        self._session.endpoint.replays.results[result] += 1
+        self._links.endpoint.replays.results[result] += 1
         if result is not ReplayResult.REPLAYED:
-            login = self._session.login
+            login = self._links.login
             log.info("transaction.not_replayed", reason=result.value, user=login.user, database=login.database)
 
     def _apply_outcome(self) -> LossReport:
@@ -199,9 +214,9 @@ class LossRecovery:
             success_response = self._apply_commit()
         else:
             self._record_loss()
-        self._session.exchange.state.on_connection_lost()
+        self._exchange.state.on_connection_lost()
         is_hidden = success_response is not None
-        error = find_fatal_error(self._session, interruption, is_hidden=is_hidden)
+        error = find_fatal_error(self._exchange, self._links, interruption, is_hidden=is_hidden)
         is_ending = interruption.is_truncated or error is not None
         if interruption.has_lost_work and not (is_hidden or is_ending):
             return self._fail_lost_batches()
@@ -209,31 +224,29 @@ class LossRecovery:
 
     def _apply_commit(self) -> bytes | None:
         """Record the commit, and return the response that the server would have sent, if that is known."""
-        session = self._session
         pending = self._interruption.pending
         response = build_committed_response(pending)
         if response is not None:
-            apply_synthesized(session, pending)
-            session.endpoint.replays.confirmed_commits += 1
-        session.exchange.state.on_ready(m.IDLE, failed=False)
+            apply_synthesized(self._exchange, pending)
+            self._links.endpoint.replays.confirmed_commits += 1
+        self._exchange.state.on_ready(m.IDLE, failed=False)
         if self._interruption.may_have_state:
-            session.exchange.state.pin(PinReason.UNVERIFIED)
+            self._exchange.state.pin(PinReason.UNVERIFIED)
         return response
 
     def _record_response(self, response: ClientResponse) -> None:
         if (commit := self._interruption.commit) is not None:
-            self._session.endpoint.interrupted_commits.add(commit, response)
+            self._links.endpoint.interrupted_commits.add(commit, response)
 
     def _record_loss(self) -> None:
-        session = self._session
         interruption = self._interruption
         loss = interruption.loss
         if interruption.outcome is not TransactionOutcome.UNKNOWN:
             loss = replace(loss, is_outcome_unknown=False)
         self._record_response(ClientResponse.OUTCOME_UNKNOWN if loss.is_outcome_unknown else ClientResponse.ROLLED_BACK)
-        session.endpoint.record_server_loss(
-            session.client.build_identity(session.login),
-            session.permit.traffic_class,
+        self._links.endpoint.record_server_loss(
+            self._session.client.build_identity(self._links.login),
+            self._permits.admission.traffic_class,
             interruption.server.target,
             loss,
             idle_in_transaction=interruption.was_idle_in_transaction,
@@ -241,7 +254,6 @@ class LossRecovery:
 
     def _fail_lost_batches(self) -> LossReport:
         """Answer the lost batches with errors, and leave the session as PostgreSQL would after those."""
-        session = self._session
         interruption = self._interruption
         loss = interruption.loss
         open_batch = None
@@ -249,8 +261,8 @@ class LossRecovery:
             report = build_loss_error(loss, interruption.reason, interruption.outcome)
             open_batch = RejectedBatch(report, loss.status, interruption.texts, interruption.portals)
         if any(response.state is ResponseState.PARSE and response.name == b"" for response in interruption.pending):
-            session.exchange.state.remove_prepared(b"")  # a later Bind must not run the previous text
-        session.links.replace_prepared(session.exchange.state.prepared, session.exchange.state.shapes)
-        session.exchange.attempt.end()
+            self._exchange.state.remove_prepared(b"")  # a later Bind must not run the previous text
+        self._links.replace_prepared(self._exchange.state.prepared, self._exchange.state.shapes)
+        self._exchange.attempt.end()
         errors = build_loss_response(loss, interruption.reason, interruption.outcome)
         return LossReport(interruption, errors, is_survivable_error=True, open_batch=open_batch)

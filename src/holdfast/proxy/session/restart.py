@@ -34,100 +34,100 @@ from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck, RunningWor
 from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
 from holdfast.proxy.session.confirmation import describe_interrupted_commit
 from holdfast.proxy.session.decisions import Restart
-from holdfast.proxy.session.delivery import Withholding
+from holdfast.proxy.session.delivery import Delivery, Withholding
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.listen import list_fatal_pins
+from holdfast.proxy.session.server_links import ServerLinks
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
-from holdfast.proxy.session.view import SessionView
 
 EMPTY_TRANSACTION: Final = Restart((b"BEGIN READ ONLY",))
 """The substitute for a transaction that has only read, and that can only end."""
 
 
-def list_batch_statements(session: SessionView) -> list[bytes] | None:
+def list_batch_statements(exchange: Exchange) -> list[bytes] | None:
     """Return the texts that the recorded messages execute, or None unless they are exactly one batch."""
-    sent = session.exchange.attempt.sent or b""
+    sent = exchange.attempt.sent or b""
     kinds = [kind for kind, _, _ in iter_messages(sent) if kind != m.FLUSH]
     is_extended = kinds[-1:] == [m.SYNC] and EXTENDED_MESSAGES.issuperset(kinds[:-1])
     if kinds == [m.QUERY] or (is_extended and kinds.count(m.BIND) == kinds.count(m.EXECUTE)):
-        return list(list_executed(sent, 0, session.exchange.requests.texts))
+        return list(list_executed(sent, 0, exchange.requests.texts))
     return None
 
 
-def _describe_session(session: SessionView) -> Fact:
+def _describe_session(exchange: Exchange, links: ServerLinks) -> Fact:
     facts = Fact.NONE
-    if not session.exchange.state.pins:
+    if not exchange.state.pins:
         facts |= Fact.RESTORABLE
-    if session.exchange.queue.is_between_statements:
+    if exchange.queue.is_between_statements:
         facts |= Fact.BETWEEN_STATEMENTS
-    if session.link.routed is not None:
+    if links.current.routed is not None:
         facts |= Fact.ROUTED
     return facts
 
 
-def _describe_batch(session: SessionView) -> Fact:
-    if session.exchange.attempt.sent is None:
+def _describe_batch(exchange: Exchange, links: ServerLinks) -> Fact:
+    if exchange.attempt.sent is None:
         return Fact.NONE
-    if (
-        session.link.routed is not None and session.link.routed.text
-    ):  # the router has seen all of it, even if it is partly sent
+    if links.current.routed is not None and links.current.routed.text:
+        # The router has seen all of it, even if it is partly sent.
         return Fact.UNANSWERED | Fact.SINGLE_READ | Fact.OUTSIDE_BLOCK
-    texts = list_batch_statements(session)
+    texts = list_batch_statements(exchange)
     if texts is None:
         return Fact.NONE
     facts = Fact.UNANSWERED
-    if session.exchange.queue.status == m.IDLE:
+    if exchange.queue.status == m.IDLE:
         if len(texts) > 1 and is_lone_begin(texts[0]):  # some drivers send BEGIN with the first statement
             del texts[0]
         else:
             facts |= Fact.OUTSIDE_BLOCK
     # A Query is retried in the extended protocol, where a stray $1 would fail differently.
-    is_invalid = session.exchange.attempt.sent[0] == m.QUERY and any(map(has_parameters, texts))
+    is_invalid = exchange.attempt.sent[0] == m.QUERY and any(map(has_parameters, texts))
     if len(texts) <= 1 and all(map(is_read_only, texts)) and not is_invalid:
         facts |= Fact.SINGLE_READ
     return facts
 
 
-def plan_move(session: SessionView, *, ends_next: bool = False) -> Restart | None:
+def plan_move(exchange: Exchange, links: ServerLinks, *, ends_next: bool = False) -> Restart | None:
     """Return the way to continue on another connection before the next statement, or None if the session cannot.
 
     ``ends_next`` tells whether that statement ends the transaction.
     """
-    facts = _describe_session(session)
-    preamble = session.links.find_preamble()
+    facts = _describe_session(exchange, links)
+    preamble = links.find_preamble()
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
-    elif ends_next and not session.link.activity.summarize().rate(session.link.catalog.hazards):
-        if session.exchange.queue.status == m.IN_FAILED_TRANSACTION:
+    elif ends_next and not links.current.activity.summarize().rate(links.current.catalog.hazards):
+        if exchange.queue.status == m.IN_FAILED_TRANSACTION:
             facts |= Fact.ENDS_NEXT
-        elif not session.exchange.state.has_uncommitted:
+        elif not exchange.state.has_uncommitted:
             facts |= Fact.ENDS_NEXT
             preamble = EMPTY_TRANSACTION.preamble
     return Restart(preamble or ()) if decide(Cause.MISPLACED, facts) is Action.RESEND else None
 
 
-def plan_fallback(session: SessionView) -> Restart | None:
+def plan_fallback(exchange: Exchange, links: ServerLinks, delivery: Delivery) -> Restart | None:
     """Return the way to run on the primary a read that has failed on a standby, or None if it is too late."""
-    action = decide(Cause.STANDBY_FAILED, _describe_session(session) | _describe_batch(session))
+    action = decide(Cause.STANDBY_FAILED, _describe_session(exchange, links) | _describe_batch(exchange, links))
     if action is not Action.RESEND:
         return None
     check = PendingCheck(time.time(), build_outcome_unknown_error("the standby's response could not be used"))
-    output = session.delivery.peek(Withholding.ROUTED_READ)
+    output = delivery.peek(Withholding.ROUTED_READ)
     for kind, start, end in iter_messages(output):
         if kind == m.ERROR and end <= len(output):
             error = m.read_error_report(output[start + HEADER_BYTES : end])
             check = PendingCheck(check.failed_at_s, error, is_server_error=not error.is_fatal)
-    return Restart(batch=session.exchange.attempt.sent or b"", check=check)
+    return Restart(batch=exchange.attempt.sent or b"", check=check)
 
 
-def plan_requeue(session: SessionView, *, is_canceled: bool) -> tuple[Action, Restart]:
+def plan_requeue(exchange: Exchange, links: ServerLinks, *, is_canceled: bool) -> tuple[Action, Restart]:
     """Return the next step for a running statement that exceeds its limit, and the way to send it again."""
-    facts = _describe_session(session) | _describe_batch(session)
-    preamble = session.links.find_preamble(is_running=True)
+    facts = _describe_session(exchange, links) | _describe_batch(exchange, links)
+    preamble = links.find_preamble(is_running=True)
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
     if is_canceled:
         facts |= Fact.CANCELED
-    return decide(Cause.THROTTLED, facts), Restart(preamble or (), session.exchange.attempt.sent or b"")
+    return decide(Cause.THROTTLED, facts), Restart(preamble or (), exchange.attempt.sent or b"")
 
 
 @dataclass(slots=True)
@@ -213,16 +213,16 @@ class Interruption:
         if self.plan is not None:
             self.plan = IneligibleReason.CANCELED
 
-    async def probe_server(self, session: SessionView) -> None:
+    async def probe_server(self, links: ServerLinks) -> None:
         """Carry out `Action.PROBE_SERVER`."""
-        if not await self._is_server_running(session):
+        if not await self._is_server_running(links):
             self.facts |= Fact.ACCIDENTAL
         self.facts &= ~Fact.MAY_PROBE
 
-    async def resolve_commit(self, session: SessionView) -> None:
+    async def resolve_commit(self, links: ServerLinks) -> None:
         """Carry out `Action.RESOLVE_COMMIT`."""
         assert self.loss.token is not None
-        endpoint = session.endpoint
+        endpoint = links.endpoint
         timeout_ms = endpoint.settings.timeouts.hold_timeout_ms
         outcome = await endpoint.commit_tracker.resolve_outcome(self.loss.token, timeout_ms)
         self.facts &= ~Fact.MAY_RESOLVE
@@ -232,39 +232,39 @@ class Interruption:
             self.outcome = outcome
             self.facts |= Fact.NOT_COMMITTED
 
-    async def await_primary(self, session: SessionView) -> ServerConnection | None:
+    async def await_primary(self, links: ServerLinks) -> ServerConnection | None:
         """Carry out `Action.AWAIT_PRIMARY`, and return a connection to the primary of another epoch, if there is one.
 
         Raises `HoldFailedError`, `ServerRefusedError` or `ServerUnavailableError`.
         """
         self.facts &= ~Fact.MAY_AWAIT
-        if await self._is_server_running(session):
+        if await self._is_server_running(links):
             return None
         lost_target = self.server.target
-        while (server := await session.endpoint.acquire(session.links)).target.epoch == lost_target.epoch:
+        while (server := await links.endpoint.acquire(links)).target.epoch == lost_target.epoch:
             server.close()
             if server.connected_at_s > self.lost_at_s:  # an older, pooled connection may be about to fail as well
                 return None
         self.facts |= Fact.NEW_PRIMARY
-        if session.endpoint.routing.may_have_lost_commits(lost_target, server.target):
+        if links.endpoint.routing.may_have_lost_commits(lost_target, server.target):
             self.facts &= ~Fact.SYNCHRONOUS
         elif isinstance(self.plan, ReplayPlan):
-            self.effect = await session.endpoint.replays.effects.rate(server, self.plan.code, self.lost_at_s)
+            self.effect = await links.endpoint.replays.effects.rate(server, self.plan.code, self.lost_at_s)
         self.facts &= ~REPEATABLE
-        self.facts |= describe_repetition(session, self.running, self.effect, permitted=Effect.WRITES)
+        self.facts |= describe_repetition(links, self.running, self.effect, permitted=Effect.WRITES)
         if self.has_only_read:
             self.facts |= Fact.NOT_COMMITTED
         return server
 
-    async def _is_server_running(self, session: SessionView) -> bool:
+    async def _is_server_running(self, links: ServerLinks) -> bool:
         """Try a login. The server's error does not tell: a shutdown and pg_terminate_backend() both send 57P01."""
-        endpoint = session.endpoint
+        endpoint = links.endpoint
         probe: ServerConnection | None
         try:
             if Fact.ROUTED in self.facts:
-                probe = await endpoint.replicas.connect(self.server.target, session.login.parameters)
+                probe = await endpoint.replicas.connect(self.server.target, links.login.parameters)
             else:
-                probe = await endpoint.connect(self.server.target, session.links)
+                probe = await endpoint.connect(self.server.target, links)
         except ServerRefusedError:
             return True
         except ServerUnavailableError:
@@ -274,23 +274,23 @@ class Interruption:
         return probe is not None
 
 
-def is_declared_safe(session: SessionView) -> bool:
+def is_declared_safe(links: ServerLinks) -> bool:
     """Return whether the operator has declared that the session's work may be repeated without a proof."""
-    return session.endpoint.routing.policy.declares_replay_safe(session.login.user, session.login.database)
+    return links.endpoint.routing.policy.declares_replay_safe(links.login.user, links.login.database)
 
 
-def describe_repetition(
-    session: SessionView, running: RunningWork | None, effect: Effect, *, permitted: Effect
-) -> Fact:
+def describe_repetition(links: ServerLinks, running: RunningWork | None, effect: Effect, *, permitted: Effect) -> Fact:
     """Return the `REPEATABLE` facts of a read or a transaction, just before it is sent to the next server."""
-    facts = Fact.NONE if _is_blamed(session, running) else Fact.UNSUSPECTED
-    if effect <= permitted or is_declared_safe(session):
+    facts = Fact.NONE if _is_blamed(links, running) else Fact.UNSUSPECTED
+    if effect <= permitted or is_declared_safe(links):
         facts |= Fact.CONTAINED
     return facts
 
 
 def describe_loss(
-    session: SessionView,
+    exchange: Exchange,
+    links: ServerLinks,
+    delivery: Delivery,
     server: ServerConnection,
     reason: str,
     server_error: m.ErrorReport | None,
@@ -298,12 +298,12 @@ def describe_loss(
     commit_unconfirmed: bool,
 ) -> Interruption:
     """Collect what is known of the work on ``server``, which is lost but still attached."""
-    queue = session.exchange.queue
-    routed = session.link.routed
+    queue = exchange.queue
+    routed = links.current.routed
     loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)
-    is_abort_final = not may_have_untracked_effects(session)
+    is_abort_final = not may_have_untracked_effects(exchange, links)
     is_terminated = server_error is not None and server_error.sqlstate == ADMIN_SHUTDOWN
-    if session.exchange.attempt.is_read_only and loss.responses:
+    if exchange.attempt.is_read_only and loss.responses:
         loss = replace(loss, is_outcome_unknown=True)  # that of the first attempt
     elif routed is not None or (is_terminated and is_abort_final and is_rolled_back_by_termination(queue)):
         loss = replace(loss, is_outcome_unknown=False, token=None)
@@ -313,15 +313,15 @@ def describe_loss(
         server_error,
         loss,
         pending=tuple(queue.pending()),
-        texts=dict(session.exchange.requests.texts),
-        portals=dict(session.exchange.requests.portals),
-        batch=session.exchange.attempt.sent or b"",
+        texts=dict(exchange.requests.texts),
+        portals=dict(exchange.requests.portals),
+        batch=exchange.attempt.sent or b"",
         was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
-        is_truncated=session.exchange.replies.inside_frame and not session.delivery.peek(Withholding.ROUTED_READ),
+        is_truncated=exchange.replies.inside_frame and not delivery.peek(Withholding.ROUTED_READ),
         is_abort_final=is_abort_final,
-        may_have_state=bool(session.link.activity.summarize().rate(session.link.catalog.hazards)),
+        may_have_state=bool(links.current.activity.summarize().rate(links.current.catalog.hazards)),
         lost_at_s=time.time(),
-        commit=describe_interrupted_commit(session, server, loss),
+        commit=describe_interrupted_commit(exchange, server, loss),
         shows_no_write=queue.status == m.IN_TRANSACTION and queue.writes == Writes.NONE and not commit_unconfirmed,
     )
     if interruption.is_truncated:
@@ -330,96 +330,96 @@ def describe_loss(
         texts = frozenset(response.sql for response in interruption.pending if response.sql)
         interruption.running = RunningWork(server, texts)
     # A failover takes longer than a crash report, but a read that needs no primary has its next server at once.
-    needs_primary = server.target.is_primary and session.endpoint.kind is EndpointKind.WRITE
+    needs_primary = server.target.is_primary and links.endpoint.kind is EndpointKind.WRITE
     if server_error is None and not (server.backend_state.has_quit or needs_primary):
         interruption.report_wait_s = ProxyTimeouts.crash_report_wait_ms / 1000
     if routed is not None and routed.is_abandoned:
         interruption.cause = Cause.STANDBY_FAILED
-    interruption.plan = _plan_replay(session, server, loss)
+    interruption.plan = _plan_replay(exchange, links, server, loss)
     pending_kinds = {classify_statement(response.sql) for response in interruption.pending if response.sql}
     is_known = {
         Fact.COMMITS_READS: interruption.shows_no_write and pending_kinds == {StatementKind.COMMIT},
-        Fact.RESTORABLE: not list_fatal_pins(session),
-        Fact.UNSUSPECTED: not _may_have_crashed(session, interruption.running),
-        Fact.ACCIDENTAL: not is_terminated or has_survivable_errors(session),
+        Fact.RESTORABLE: not list_fatal_pins(exchange, links),
+        Fact.UNSUSPECTED: not _may_have_crashed(exchange, links, interruption.running),
+        Fact.ACCIDENTAL: not is_terminated or has_survivable_errors(exchange, links),
         Fact.MAY_RESOLVE: loss.token is not None,
         Fact.NOT_COMMITTED: not loss.is_outcome_unknown,
         Fact.RECORDED: isinstance(interruption.plan, ReplayPlan),
-        Fact.SYNCHRONOUS: _is_synchronous(session, server),
+        Fact.SYNCHRONOUS: _is_synchronous(exchange, links, server),
     }
-    interruption.facts = _describe_session(session) | Fact.MAY_PROBE | Fact.MAY_AWAIT
+    interruption.facts = _describe_session(exchange, links) | Fact.MAY_PROBE | Fact.MAY_AWAIT
     for fact in filter(is_known.get, is_known):
         interruption.facts |= fact
     if not commit_unconfirmed:  # otherwise the batch has written, whatever its text
-        interruption.facts |= _describe_batch(session)
+        interruption.facts |= _describe_batch(exchange, links)
     return interruption
 
 
-def _may_have_crashed(session: SessionView, running: RunningWork | None) -> bool:
+def _may_have_crashed(exchange: Exchange, links: ServerLinks, running: RunningWork | None) -> bool:
     """Return whether the work may be the cause of the loss, and so could crash the next server as well."""
     if running is None:
         return False
     server = running.server
-    earlier = session.exchange.attempt.earlier_loss
+    earlier = exchange.attempt.earlier_loss
     # Other connections to the first lost node fail with it, whatever they are sent.
     if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
         return True
-    if (time.monotonic() - session.exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
+    if (time.monotonic() - exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
         return True
-    return _is_blamed(session, running)
+    return _is_blamed(links, running)
 
 
-def _is_blamed(session: SessionView, running: RunningWork | None) -> bool:
+def _is_blamed(links: ServerLinks, running: RunningWork | None) -> bool:
     """Return whether a crash is attributed to the backend or to one of its statements. Reports follow the loss."""
     if running is None:
         return False
-    quarantine = session.endpoint.quarantine
+    quarantine = links.endpoint.quarantine
     server = running.server
     if quarantine.has_crashed(
         server.target.node, server.process_id, server.connected_at_s, server.backend_state.has_quit
     ):
         return True
-    return any(quarantine.is_quarantined(sql, session.login) for sql in running.texts)
+    return any(quarantine.is_quarantined(sql, links.login) for sql in running.texts)
 
 
-def _is_synchronous(session: SessionView, server: ServerConnection) -> bool:
-    routing = session.endpoint.routing
+def _is_synchronous(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> bool:
+    routing = links.endpoint.routing
     committed = routing.primary_state.committed if routing.primary_state is not None else None
     if committed is None or committed.quorum.num_sync == 0:
         return False
     may_be_async = routing.policy.allows_async_commit or routing.is_policy_unreadable
     if committed.epoch != server.target.epoch and (may_be_async or server.target.is_remote):
         return False  # the quorum of the lost epoch is not known
-    return not (session.exchange.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
+    return not (exchange.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
 
 
 def _plan_replay(
-    session: SessionView, server: ServerConnection, loss: ConnectionLoss
+    exchange: Exchange, links: ServerLinks, server: ServerConnection, loss: ConnectionLoss
 ) -> ReplayPlan | IneligibleReason | None:
-    record = session.exchange.record
-    queue = session.exchange.queue
+    record = exchange.record
+    queue = exchange.queue
     if record is None or not server.target.is_primary:
         return None
     has_savepoint = any(b"SAVEPOINT\0" in part for part in record.responses)
     # A session with survivable errors keeps a failed block without a replay.
-    needs_replay = queue.status == m.IN_TRANSACTION or has_savepoint or not has_survivable_errors(session)
+    needs_replay = queue.status == m.IN_TRANSACTION or has_savepoint or not has_survivable_errors(exchange, links)
     can_continue = loss.status != m.IDLE and needs_replay
     if not (can_continue or any(response.needs_error for response in loss.responses)):
         return None
     if not queue.is_between_statements:
-        record.add_response(b"", session.exchange.sent_s, time.monotonic())
+        record.add_response(b"", exchange.sent_s, time.monotonic())
     if record.discard_reason is not None:
         return record.discard_reason
-    if session.exchange.state.pins or not record.requests:
+    if exchange.state.pins or not record.requests:
         return IneligibleReason.SESSION_STATE
-    if may_write_remotely(session):
+    if may_write_remotely(links):
         return IneligibleReason.STATEMENT
     if record.execution_s * 1000 > ProxyTimeouts.max_replay_execution_ms:
         return IneligibleReason.DURATION
-    prepared, _ = session.exchange.state.get_previous_prepared()
+    prepared, _ = exchange.state.get_previous_prepared()
     plan = plan_replay(
         b"".join(record.requests), b"".join(record.responses), prepared, is_committing=loss.token is not None
     )
-    if isinstance(plan, ReplayPlan) and plan.code.effect is Effect.LOCKS and not is_declared_safe(session):
+    if isinstance(plan, ReplayPlan) and plan.code.effect is Effect.LOCKS and not is_declared_safe(links):
         return IneligibleReason.LOCK  # the client must learn at once that its lock is gone
     return plan

@@ -31,9 +31,11 @@ from holdfast.proxy.protocol.sequence_queries import (
     rewrite_select,
 )
 from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.permits import Permits
 from holdfast.proxy.session.sequences import has_sequence_call
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 VALUE_LOST_ERROR: Final = m.fatal(
     "55000",
@@ -58,10 +60,21 @@ _tags = itertools.count(1)
 class SequenceValues:
     """The saved values of one session. With transaction pooling, and on the read-only port, there are none."""
 
-    __slots__ = ("_backend", "_grace_until_s", "_has_lost", "_saved", "_saved_after_ms", "_session")
+    __slots__ = (
+        "_backend",
+        "_exchange",
+        "_grace_until_s",
+        "_has_lost",
+        "_links",
+        "_permits",
+        "_saved",
+        "_saved_after_ms",
+    )
 
-    def __init__(self, session: SessionView) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks, permits: Permits) -> None:
+        self._exchange = exchange
+        self._links = links
+        self._permits = permits
         self._saved = NO_SEQUENCES
         self._has_lost = False  # an earlier backend had values, or may have had
         self._backend: BackendState | None = None
@@ -71,20 +84,19 @@ class SequenceValues:
     @property
     def has_unsaved(self) -> bool:
         """True if the backend has run a statement since its values were saved."""
-        return self._backend is not None and self._saved_after_ms != self._session.usage.began_ms
+        return self._backend is not None and self._saved_after_ms != self._permits.usage.began_ms
 
     @property
     def prefers_backend(self) -> bool:
         """True if the session may ask for its values in a statement that only its backend can answer."""
-        return bool(self._saved.values) and self._session.link.catalog.reads_sequences
+        return bool(self._saved.values) and self._links.current.catalog.reads_sequences
 
     def on_attached(self, server: ServerConnection) -> None:
-        session = self._session
-        is_dedicated = session.link.pool_handle is None and session.endpoint.kind is EndpointKind.WRITE
+        is_dedicated = self._links.current.pool_handle is None and self._links.endpoint.kind is EndpointKind.WRITE
         if is_dedicated and server.backend_state is not self._backend:
             self.on_backend_closed()
             self._backend = server.backend_state
-            self._saved_after_ms = session.usage.began_ms
+            self._saved_after_ms = self._permits.usage.began_ms
 
     def on_backend_closed(self) -> None:
         if self.has_unsaved:
@@ -99,7 +111,7 @@ class SequenceValues:
     @property
     def is_guarded(self) -> bool:
         """True if even a statement without a call in its text must pass through `may_hide_loss`."""
-        return self._has_lost and self._session.link.catalog.hazards.sequence_readers is not None
+        return self._has_lost and self._links.current.catalog.hazards.sequence_readers is not None
 
     def may_hide_loss(self, request: Request) -> bool:
         """Return whether the message may run code that asks for a lost value and catches the error."""
@@ -108,22 +120,21 @@ class SequenceValues:
         sql = request.sql or b""
         if request.kind == m.FUNCTION_CALL:
             sql = b"holdfast_call_%d()" % int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4])
-        executed = (
-            self._session.exchange.state.find_executed(sql) if self.is_guarded and mentions_execute(sql.lower()) else []
-        )
-        return any(map(self._session.link.catalog.hazards.may_catch_sequence_error, (sql, *executed)))
+        executed = self._exchange.state.find_executed(sql) if self.is_guarded and mentions_execute(sql.lower()) else []
+        return any(map(self._links.current.catalog.hazards.may_catch_sequence_error, (sql, *executed)))
 
     def save(self) -> InspectionSteps:
         """Read the values from the idle backend."""
-        limit = _SEQUENCES_MAX_IF_READ if self._session.link.catalog.reads_sequences else _SEQUENCES_MAX
+        limit = _SEQUENCES_MAX_IF_READ if self._links.current.catalog.reads_sequences else _SEQUENCES_MAX
         self._saved = yield from fetch_sequences(self._saved, limit)
-        self._saved_after_ms = self._session.usage.began_ms
+        self._saved_after_ms = self._permits.usage.began_ms
 
     def is_in_grace_period(self) -> bool:
         """Return whether a held session may still ask its backend. The first call in a hold begins the period."""
-        session = self._session
         if self._grace_until_s is None:
-            may_ask = self.has_unsaved and session.link.catalog.reads_sequences and session.server is not None
+            may_ask = (
+                self.has_unsaved and self._links.current.catalog.reads_sequences and self._links.server is not None
+            )
             self._grace_until_s = time.monotonic() + ProxyTimeouts.sequence_grace_ms / 1000 if may_ask else 0.0
         return time.monotonic() < self._grace_until_s
 
@@ -142,15 +153,14 @@ class SequenceValues:
 
     def translate(self, request: Request) -> bytes:
         """Return the message as the dedicated backend must receive it, after any messages of the proxy."""
-        session = self._session
-        queue = session.exchange.queue
+        queue = self._exchange.queue
         if request.kind == m.FUNCTION_CALL:  # it is not counted as a statement
             self._saved_after_ms = None
         if self._saved.values and request.kind != m.PARSE and _DISCARD.search(request.sql or b""):
             self._saved = UNKNOWN_SEQUENCES  # a pipeline does not wait for the tag, and a DO block sends none
         if request.kind not in (m.QUERY, m.BIND) or not has_sequence_call(request.sql or b""):
             return request.message
-        session.link.catalog.record_sequence_read()
+        self._links.current.catalog.record_sequence_read()
         values = self._saved.values
         tag = next(_tags)
         sql = rewrite_select(request.sql or b"", tag) if values and self._has_lost else None
@@ -171,8 +181,8 @@ class SequenceValues:
         return register_injected(queue, injected) + m.message(m.BIND, b"\0".join((portal, _STATEMENT_NAME, parameters)))
 
     def _find_parse(self, name: bytes) -> bytes | None:
-        parse = self._session.exchange.state.prepared.get(name)
-        for response in self._session.exchange.queue.pending():
+        parse = self._exchange.state.prepared.get(name)
+        for response in self._exchange.queue.pending():
             if response.state is ResponseState.PARSE and response.name == name:
                 parse = response.body
         return parse if parse and parse[0] == m.PARSE else None
@@ -181,9 +191,7 @@ class SequenceValues:
         """Follow the server's ``output``; return the offset of an error that an earlier backend might not have sent."""
         if self._saved == NO_SEQUENCES:
             return None
-        for error in (
-            _UNDEFINED_ERROR.finditer(output) if self._has_lost and self._session.exchange.replies.error else ()
-        ):
+        for error in _UNDEFINED_ERROR.finditer(output) if self._has_lost and self._exchange.replies.error else ():
             names = self._saved.names
             if names is None or error[2] == b"lastval" or any(name in error[1] for name in names):
                 return error.start()

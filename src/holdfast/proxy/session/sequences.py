@@ -19,8 +19,9 @@ from holdfast.proxy.protocol.prerequisites import begins_transaction, runs_no_us
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.session.decisions import Reject
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 _DISCARD_SQL: Final = b"DISCARD /* holdfast */ SEQUENCES"
 # nextval() locks its sequence until the end of the transaction, even in a savepoint that is rolled back.
@@ -47,15 +48,15 @@ _UNKNOWN_OWNER_ERROR: Final = m.error(
 )
 
 
-def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
+def choose_discard(exchange: Exchange, links: ServerLinks, request: Request) -> bytes | Reject:
     """Return the statement for `discard_sequences` that must precede ``request``; empty if none is needed."""
-    server = session.server
+    server = links.server
     kind = request.kind
-    if session.link.pool_handle is None or server is None or kind == m.EXECUTE:
+    if links.current.pool_handle is None or server is None or kind == m.EXECUTE:
         return b""
     if server.backend_state.has_own_sequences or not server.target.is_primary:
         return b""
-    catalog = session.link.catalog
+    catalog = links.current.catalog
     sql = request.sql or b""
     if kind == m.FUNCTION_CALL:
         oid = int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4], "big")
@@ -63,9 +64,9 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
     is_reading = has_sequence_call(sql) or catalog.hazards.names_sequence_reader(sql)
     if is_reading:
         catalog.record_sequence_read()
-    if session.exchange.queue.is_idle:
+    if exchange.queue.is_idle:
         may_read_later = catalog.reads_sequences and (kind != m.QUERY or begins_transaction(sql))
-        is_pinned = not session.link.pool_handle.may_release(session.exchange.state)
+        is_pinned = not links.current.pool_handle.may_release(exchange.state)
         return _DISCARD_SQL if is_reading or may_read_later or is_pinned else b""
     if not is_reading or kind == m.PARSE:
         return b""
@@ -73,7 +74,7 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
         values = m.read_bind(request.message[HEADER_BYTES:]).values
         if values and values[0] is not None:
             sql = sql.replace(b"($1)", b"('%b')" % values[0].replace(b"'", b"''"))
-    return _choose_in_transaction(session, sql)
+    return _choose_in_transaction(exchange, links, sql)
 
 
 def has_sequence_call(sql: bytes) -> bool:
@@ -81,28 +82,28 @@ def has_sequence_call(sql: bytes) -> bool:
     return (b"currval" in lowered or b"lastval" in lowered) and _CALL.search(sql) is not None
 
 
-def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes | Reject:
-    queue = session.exchange.queue
+def _choose_in_transaction(exchange: Exchange, links: ServerLinks, sql: bytes) -> bytes | Reject:
+    queue = exchange.queue
     has_failed = queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated
     if queue.is_skipping:
         return b""
     if has_failed and queue.head is None:  # nothing can be discarded before the query itself ends the failed state
         return b"" if classify_controls(sql)[:1] == [TransactionControl.OTHER] else Reject(_UNKNOWN_OWNER_ERROR)
-    texts = session.link.activity.list_all_texts()
+    texts = links.current.activity.list_all_texts()
     if texts is not None and all(map(runs_no_user_code, texts)):
         return _DISCARD_SQL
-    if any(map(_LOCKS_WITHOUT_NEXTVAL.search, session.link.activity.texts)):
+    if any(map(_LOCKS_WITHOUT_NEXTVAL.search, links.current.activity.texts)):
         return _DISCARD_SQL
-    if has_sequence_call(_PLAIN_CALL.sub(b"", sql)) or session.link.catalog.hazards.names_sequence_reader(sql):
+    if has_sequence_call(_PLAIN_CALL.sub(b"", sql)) or links.current.catalog.hazards.names_sequence_reader(sql):
         return _DISCARD_SQL  # it is unknown which sequences are read
     return _DISCARD_UNLESS_LOCKED_SQL % b",".join(filter(None, _PLAIN_CALL.findall(sql)))
 
 
-def discard_sequences(session: SessionView, sql: bytes) -> bytes:
+def discard_sequences(exchange: Exchange, links: ServerLinks, sql: bytes) -> bytes:
     """Register the result of `choose_discard` as a hidden statement, and return the bytes that the caller must send."""
-    if session.server is not None:
-        session.server.backend_state.record_sequence_discard(is_certain=sql == _DISCARD_SQL)
+    if links.server is not None:
+        links.server.backend_state.record_sequence_discard(is_certain=sql == _DISCARD_SQL)
     messages = build_hidden_command(sql)
-    if not session.exchange.queue.in_batch:  # otherwise the Sync would end the client's batch
+    if not exchange.queue.in_batch:  # otherwise the Sync would end the client's batch
         messages.append((m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)))
-    return register_injected(session.exchange.queue, messages)
+    return register_injected(exchange.queue, messages)

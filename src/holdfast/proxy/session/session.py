@@ -1,6 +1,6 @@
 """The general path of a session, on which every message in both directions is tracked (docs/internals/proxy.md).
 
-A client message passes through the stages hold, place, admit and prepare. Each sees the session through a `SessionView`
+A client message passes through the stages hold, place, admit and prepare. Each receives the owners that it needs,
 and returns a `Decision`, which the session carries out. The message is then sent, and its response is confirmed and
 delivered. These invariants hold:
 
@@ -16,7 +16,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial, wraps
-from itertools import filterfalse, takewhile
+from itertools import takewhile
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
@@ -56,7 +56,6 @@ from holdfast.proxy.protocol.commit_tracking import (
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.inspection import Inspection
-from holdfast.proxy.protocol.prerequisites import is_lone_begin
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_transaction
@@ -146,7 +145,7 @@ class Session:
     __slots__ = (
         *("_closes_after_save", "_commit_tracking", "_phase_data", "_placement", "_preflight"),
         *("_recovery", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "client", "delivery"),
-        *("endpoint", "exchange", "fast_path", "inspection", "links", "login", "permits", "phase", "process_id"),
+        *("endpoint", "exchange", "fast_path", "links", "login", "permits", "phase", "process_id"),
         *("provisional_login", "read_router", "rejection", "sequences", "timer"),
     )
 
@@ -171,16 +170,14 @@ class Session:
         self.set_cancel_key(process_id, secret)
         self.phase = Phase.TRACKING
         self._phase_data: object = None
-        self.inspection: Inspection | None = None
-        """The running state check."""
         self.rejection: m.ErrorReport | None = None
         """The error with which to answer the next statement, whose wait has failed."""
         self.read_router: ReadRouter | None = None
-        self._state_check = StateCheck(self)
-        self.sequences = SequenceValues(self)
+        self._state_check = StateCheck(self.exchange, self.links, self.delivery)
+        self.sequences = SequenceValues(self.exchange, self.links, self.permits)
         self._closes_after_save = False
-        self._preflight = Preflight(self)
-        self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
+        self._preflight = Preflight(self.exchange, self.links)
+        self._placement = Placement(self.exchange, self.links) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
         self.provisional_login: ProvisionalLogin | None = None
         """The login, until it is verified. Meanwhile, the session can only read on standbys, through its router."""
@@ -234,6 +231,10 @@ class Session:
         return self.links.current.server
 
     @property
+    def inspection(self) -> Inspection | None:
+        return self._state_check.inspection
+
+    @property
     def permit(self) -> Permit:
         return self.permits.admission
 
@@ -243,7 +244,8 @@ class Session:
 
     @property
     def _admission_control(self) -> SessionAdmission:
-        return SessionAdmission(self)  # it has no state, so an idle session need not keep it
+        """It has no state, so an idle session need not keep it."""
+        return SessionAdmission(self.exchange, self.links, self.permits)
 
     @property
     def _wait_task(self) -> asyncio.Task[None] | None:
@@ -364,36 +366,25 @@ class Session:
         if self.fast_path.has_batch or queue.head is not None or self.delivery.peek(Withholding.STATE_CHECK):
             batch = takewhile(lambda response: response.state is not ResponseState.SYNC, queue.pending())
             statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
-            text, _ = self.get_running_statement() or (b"", 0.0)
-            return SessionWait((start_times, queue.head), statements, text)
+            return SessionWait((start_times, queue.head), statements, self.exchange.find_running_sql() or b"")
         is_idle = queue.is_between_statements and self._wait_task is None
         return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
     def get_running_statement(self) -> tuple[bytes, float] | None:
         """Return the text of the running statement and its monotonic start time in milliseconds."""
-        if self.exchange.fast_batch.data:
-            sql: bytes | None = self.exchange.fast_batch.text
-        else:
-            texts = [response.sql for response in self.exchange.queue.pending() if response.sql is not None]
-            # The server sends the response to a BEGIN only at the end of its batch.
-            sql = next(filterfalse(is_lone_begin, texts), texts[0] if texts else None)
+        sql = self.exchange.find_running_sql()
         return None if sql is None else (sql, max(self.permit.since_ms, self.exchange.statement_started_ms))
 
     def get_throttling(self) -> SessionThrottling:
         if not isinstance(self.permits.throttling, SessionThrottling):
-            self.permits.throttling = SessionThrottling(self)
+            self.permits.throttling = SessionThrottling(self, self.exchange, self.links, self.permits)
         return self.permits.throttling
 
-    def set_throttled(self, is_throttled: bool) -> None:
-        """Record whether the session waits for a throttled query, or runs it."""
-        self.permit.is_throttled = is_throttled
-
     def get_commit_tracking(self) -> CommitTracking:
-        self._commit_tracking = self._commit_tracking or CommitTracking(self)
+        self._commit_tracking = self._commit_tracking or CommitTracking(
+            self.exchange, self.links, self.fast_path.build_token_content
+        )
         return self._commit_tracking
-
-    def build_token_content(self, token: bytes) -> bytes:
-        return self.fast_path.build_token_content(token)
 
     # Life cycle, and events from the rest of the proxy
 
@@ -439,7 +430,7 @@ class Session:
             self.timer.restart(time.monotonic())
         if self.is_closed:
             return
-        record_abandoned_commit(self)
+        record_abandoned_commit(self.exchange, self.links)
         wait_task = self._wait_task
         self._move_to(Phase.CLOSED)
         if self._recovery is not None:
@@ -464,7 +455,7 @@ class Session:
         is_truncated = self.exchange.replies.inside_frame and not self.delivery.peek(Withholding.ROUTED_READ)
         if report is not None:
             unresolved = None if self._recovery is None else self._recovery.unresolved
-            report = qualify_termination(self, report, unresolved)
+            report = qualify_termination(self.exchange, self.links, report, unresolved)
             self.timer.fail(report.sqlstate)
         self.on_client_lost()
         self.client.close(None if is_truncated else report)  # the client would read it as the rest of a row
@@ -529,7 +520,7 @@ class Session:
 
     @_outside_event
     def _apply_routing(self, server: ServerConnection) -> None:
-        reason = find_drop_reason(self, server)
+        reason = find_drop_reason(self.exchange, self.links, server)
         if reason is not None:
             server.abort(reason)
             return
@@ -573,7 +564,15 @@ class Session:
 
     def enable_read_routing(self, route: ReadRoute, *, prefers_standbys: bool = False) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
-        self.read_router = ReadRouter(self, route, self.get_throttling, prefers_standbys=prefers_standbys)
+        self.read_router = ReadRouter(
+            self.exchange,
+            self.links,
+            self.permits,
+            route,
+            self.get_throttling,
+            self.is_unblocked,
+            prefers_standbys=prefers_standbys,
+        )
         self.links.routes_reads = True
         self.link.catalog.require_definitions()
         self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
@@ -891,17 +890,17 @@ class Session:
     def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Decision:
         """Make sure that the statement meets no other client's sequence values, and has the shape that it had."""
         is_promoted = self._routed_read is None and self.endpoint.is_promoted(server)
-        if is_promoted and (decision := check_request(self, server, request)) is not None:
+        if is_promoted and (decision := check_request(self.exchange, self.links, server, request)) is not None:
             return decision
         if self.sequences.may_hide_loss(request):
             return Reject(VALUE_LOST_ERROR)
-        discard = choose_discard(self, request)
+        discard = choose_discard(self.exchange, self.links, request)
         if isinstance(discard, Reject):
             return discard
         if discard:
             if self.exchange.queue.head is not None:  # earlier messages may fail
                 return Stall()
-            outgoing.append(discard_sequences(self, discard))
+            outgoing.append(discard_sequences(self.exchange, self.links, discard))
         if self.link.pool_handle is None and request.kind == m.BIND and request.sql is None:
             outgoing.append(self._preflight.close_forgotten(request.message))
         if request.kind == m.EXECUTE or (self.link.pool_handle is None and not self.exchange.state.stale):
@@ -954,7 +953,9 @@ class Session:
         if self.exchange.queue.is_idle:
             self.exchange.result_recorder = None
             if self.endpoint.stale_cache.is_enabled and self.link.routed is None:
-                self.exchange.result_recorder = StaleResults(self).start_recording_messages(request.with_following)
+                self.exchange.result_recorder = StaleResults(
+                    self.exchange, self.links, self.permits
+                ).start_recording_messages(request.with_following)
 
     # Waits
 
@@ -1080,7 +1081,9 @@ class Session:
         self._unreported_loss = None  # any error tells the client that its transaction has failed
         response = self._find_fallback(report, request)
         report = self._adjust_for_retry(report)
-        is_survivable = report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self)
+        is_survivable = (
+            report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self.exchange, self.links)
+        )
         is_survivable |= self.exchange.attempt.is_server_error(report)
         is_survivable = is_survivable and report is not VALUE_LOST_ERROR
         self.exchange.attempt.end()
@@ -1154,8 +1157,9 @@ class Session:
         self.exchange.clear_record()
 
     def try_serve_stale(self, data: bytes) -> bool:
-        stale_results = StaleResults(self)
-        result = stale_results.find(data) if stale_results.is_needed() and not self.provisional_login else None
+        stale_results = StaleResults(self.exchange, self.links, self.permits)
+        is_needed = self.is_unblocked() and stale_results.is_needed() and not self.provisional_login
+        result = stale_results.find(data) if is_needed else None
         if result is None:
             return False
         self.links.record_bypassed_batch(result.batch)
@@ -1167,7 +1171,7 @@ class Session:
         """Return a stale result, without ReadyForQuery, to send instead of ``report``."""
         if self.provisional_login or not (self.endpoint.stale_cache.is_enabled and StaleResults.may_replace(report)):
             return None
-        result = StaleResults(self).find(request.with_following)
+        result = StaleResults(self.exchange, self.links, self.permits).find(request.with_following)
         if result is None:
             return None
         self.links.record_bypassed_batch(result.batch)
@@ -1190,7 +1194,15 @@ class Session:
             self._continue_cancellation(cancellation, server)
             return
         try:
-            if try_withhold(self, server, data, self._finish_verification, is_verified=is_verified):
+            if try_withhold(
+                self.exchange,
+                self.links,
+                self.delivery,
+                server,
+                data,
+                self._finish_verification,
+                is_verified=is_verified,
+            ):
                 server.pause_reading(True)
             else:
                 self._track_response(data)
@@ -1204,7 +1216,7 @@ class Session:
         self.process_server_data(self.delivery.take(Withholding.UNCONFIRMED), is_verified)
 
     def choose_requirement(self) -> CommitRequirement | None:
-        return choose_requirement(self)
+        return choose_requirement(self.exchange, self.links)
 
     def _finish_verification(self, server: ServerConnection, verified_bytes: int, is_durable: bool) -> None:
         if server is not self.server:
@@ -1227,7 +1239,7 @@ class Session:
     @_outside_event
     def _begin_state_check(self, response: bytes) -> bool:
         """Verify the state if necessary; return whether ``response`` is deferred until that is done."""
-        self.inspection = self._state_check.begin(self.terminate)
+        self._state_check.begin(self.terminate, is_discarding=self.phase is Phase.DISCARDING)
         if self.inspection is not None:
             self.delivery.withhold(Withholding.STATE_CHECK, response)
         return self.inspection is not None
@@ -1250,7 +1262,7 @@ class Session:
     def _complete_state_check(self, inspection: Inspection) -> None:
         if self.delivery.peek(Withholding.STATE_CHECK):
             self._admission_control.record_statement_end(self.exchange.replies)
-        record_acknowledgment(self)
+        record_acknowledgment(self.exchange, self.links, self.delivery)
         self._end_state_check()
         if inspection.client_data:
             self.process_server_data(bytes(inspection.client_data))
@@ -1276,7 +1288,6 @@ class Session:
 
     def _end_state_check(self) -> None:
         """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
-        self.inspection = None
         response = self.delivery.take(Withholding.STATE_CHECK)
         is_commit_unverified = self._state_check.end()
         if is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
@@ -1286,7 +1297,7 @@ class Session:
 
     def _insert_error(self, before: bytes, report: m.ErrorReport, after: bytes) -> bytes:
         """Return a response with an error of the proxy in it, or end the session at that point and return nothing."""
-        if has_survivable_errors(self):
+        if has_survivable_errors(self.exchange, self.links):
             return before + report.encode() + after
         self._deliver(before)
         self.terminate(make_fatal(report))
@@ -1303,7 +1314,7 @@ class Session:
             return b""
         has_error = read.sqlstate not in ("", _CANCEL_ERROR.sqlstate)
         has_failed = has_error or read.has_changed_parameters(replies.reported_parameters)
-        if has_failed and (restart := plan_fallback(self)) is not None:
+        if has_failed and (restart := plan_fallback(self.exchange, self.links, self.delivery)) is not None:
             return restart
         read.is_withheld = False
         output = self.delivery.take(Withholding.ROUTED_READ)
@@ -1352,7 +1363,7 @@ class Session:
         may_have_state = replies.became_idle and replies.abandon_reason is None and read is None
         is_deferred = may_have_state and self._begin_state_check(output)
         if not is_deferred:
-            record_acknowledgment(self)
+            record_acknowledgment(self.exchange, self.links, self.delivery)
             self._deliver(output)
         if self.is_closed:
             return
@@ -1418,10 +1429,10 @@ class Session:
             self.report_opt_out()
         if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
             self._mark_outdated()
-        record_commit(self)
+        record_commit(self.exchange, self.links, self.delivery)
 
     def start_recording_result(self) -> ResultRecorder | None:
-        return StaleResults(self).start_recording(self.exchange.fast_batch)
+        return StaleResults(self.exchange, self.links, self.permits).start_recording(self.exchange.fast_batch)
 
     def _record_result(self, recorder: ResultRecorder, output: bytes) -> None:
         if not recorder.add(output):
@@ -1519,7 +1530,12 @@ class Session:
         if self.has_open_transaction():
             return False
         server = self.server
-        if server is None or self.link.routed or not self.sequences.has_unsaved or list_fatal_pins(self):
+        if (
+            server is None
+            or self.link.routed
+            or not self.sequences.has_unsaved
+            or list_fatal_pins(self.exchange, self.links)
+        ):
             return True
         return self._save_sequence_values(server)
 
@@ -1531,7 +1547,7 @@ class Session:
         if is_blocked or self.phase not in (Phase.TRACKING, Phase.WAITING):
             return True  # no query can be inserted, so the values will count as unknown
         if self._is_server_idle(server):
-            self.inspection = Inspection(self.sequences.save(), server.write)
+            self._state_check.inspect(server, self.sequences.save())
         return False
 
     def release_idle_server(self) -> bool:
@@ -1587,7 +1603,13 @@ class Session:
         if restart.check is not None:
             self.exchange.attempt.require_check(restart.check)
             # In a task, so that other connections to the same server are known to be lost by then.
-            self._start_wait(Wait(partial(acquire_for_retry, self, restart.batch, self.links.acquire)))
+            self._start_wait(
+                Wait(
+                    partial(
+                        acquire_for_retry, self.exchange, self.links, self.permits, restart.batch, self.links.acquire
+                    )
+                )
+            )
         self._resume()
 
     def begin_cancellation(self, cancellation: ThrottleCancellation) -> Callable[[bool], None]:
@@ -1610,7 +1632,7 @@ class Session:
         if not cancellation.is_signalled or cancellation.is_confirmed is None:
             return
         self._move_to(Phase.TRACKING)
-        action, restart = plan_requeue(self, is_canceled=cancellation.is_confirmed)
+        action, restart = plan_requeue(self.exchange, self.links, is_canceled=cancellation.is_confirmed)
         must_fail = cancellation.is_deadlock and cancellation.is_confirmed and bool(restart.batch)
         if must_fail or action is Action.RESEND:
             self._detach(DetachReason.ABANDONED)
@@ -1637,7 +1659,7 @@ class Session:
         server = self.server
         if server is None:
             return
-        if server_error is not None and is_meant_for_session(self, server_error):
+        if server_error is not None and is_meant_for_session(self.exchange, self.links, server_error):
             self._detach(DetachReason.ABANDONED)
             self.terminate(server_error)
             return
@@ -1655,7 +1677,15 @@ class Session:
         self.endpoint.counters.servers_lost += 1
         if self.link.routed is not None:
             self._record_standby_failure(self.link.routed)
-        interruption = describe_loss(self, server, reason, server_error, commit_unconfirmed=commit_unconfirmed)
+        interruption = describe_loss(
+            self.exchange,
+            self.links,
+            self.delivery,
+            server,
+            reason,
+            server_error,
+            commit_unconfirmed=commit_unconfirmed,
+        )
         self.link.activity.clear()
         if interruption.has_lost_work:  # the waiting message passes through the stages again
             # The cancellation may already have failed the block, which the client learns only from this error.
@@ -1670,7 +1700,7 @@ class Session:
         self.exchange.clear_record()
         if self.phase is Phase.DISCARDING:
             interruption.cancel()
-        self._recovery = LossRecovery(self, interruption)
+        self._recovery = LossRecovery(self, self.exchange, self.links, self.permits, interruption)
         self._recovery.advance()
 
     def wait_for_facts(self, recovery: LossRecovery) -> None:
@@ -1751,9 +1781,8 @@ class Session:
         self._abort_transaction(status)
         if self.phase is Phase.STALLED:
             self._move_to(Phase.TRACKING)
-        self.inspection = None
         self.delivery.take(Withholding.STATE_CHECK)
-        self._preflight = Preflight(self)
+        self._preflight = Preflight(self.exchange, self.links)
         self._state_check.end()
         self.rejection = None
         self.exchange.attempt.end()

@@ -14,7 +14,9 @@ from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
 from holdfast.proxy.protocol.stale_result_options import build_cache_key
 from holdfast.proxy.reads.stale_cache import ResultRecorder
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.permits import Permits
+from holdfast.proxy.session.server_links import ServerLinks
 
 _UNAVAILABLE_SQLSTATES: Final = ("53", "57P03")
 """SQLSTATE prefixes of the rejections that a stale result may replace."""
@@ -30,14 +32,20 @@ class StaleResult(NamedTuple):
 class StaleResults:
     """A session's access to the stale result cache. It is created on first use."""
 
-    __slots__ = ("_session",)
+    __slots__ = (
+        "_exchange",
+        "_links",
+        "_permits",
+    )
 
-    def __init__(self, session: SessionView) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks, permits: Permits) -> None:
+        self._exchange = exchange
+        self._links = links
+        self._permits = permits
 
     def start_recording(self, batch: FastBatch) -> ResultRecorder | None:
         """Return a recorder for the response to ``batch``, if that may be cached."""
-        cache = self._session.endpoint.stale_cache
+        cache = self._links.endpoint.stale_cache
         if cache.get_max_age_s(batch.text) is None:
             return None
         cache_key = self._build_cache_key(batch)
@@ -45,29 +53,22 @@ class StaleResults:
 
     def start_recording_messages(self, data: bytes) -> ResultRecorder | None:
         """Do the same for the messages that an idle session sends on the general path, such as after a wait."""
-        session = self._session
         batch = FastBatch()
-        if session.exchange.state.pins or not batch.try_begin(data, session.exchange.requests.texts):
+        if self._exchange.state.pins or not batch.try_begin(data, self._exchange.requests.texts):
             return None
         return self.start_recording(batch)
 
     def _build_cache_key(self, batch: FastBatch) -> tuple[Hashable, ...] | None:
-        session = self._session
-        query_key = build_cache_key(batch, session.exchange.state.prepared)
-        shape = session.exchange.state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
+        query_key = build_cache_key(batch, self._exchange.state.prepared)
+        shape = self._exchange.state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
         return (
-            None
-            if query_key is None
-            else (session.links.pool_key, session.exchange.state.settings_key, query_key, shape)
+            None if query_key is None else (self._links.pool_key, self._exchange.state.settings_key, query_key, shape)
         )
 
     def is_needed(self) -> bool:
-        """Return whether the session is idle and no server is reachable."""
-        session = self._session
-        is_quiet = (
-            session.is_unblocked() and session.exchange.parser.is_empty and session.exchange.replies.is_between_messages
-        )
-        return is_quiet and not session.permit.is_admitted and session.endpoint.is_unreachable()
+        """Return whether no message is in transit and no server is reachable."""
+        is_quiet = self._exchange.parser.is_empty and self._exchange.replies.is_between_messages
+        return is_quiet and not self._permits.admission.is_admitted and self._links.endpoint.is_unreachable()
 
     @staticmethod
     def may_replace(report: m.ErrorReport) -> bool:
@@ -75,21 +76,20 @@ class StaleResults:
 
     def find(self, data: bytes) -> StaleResult | None:
         """Return the cached result for the batch in ``data``, if the session may receive it."""
-        session = self._session
-        state = session.exchange.state
-        response_queue = session.exchange.queue
+        state = self._exchange.state
+        response_queue = self._exchange.queue
         batch = FastBatch()
         if state.pins or response_queue.status != m.IDLE or not response_queue.is_between_statements:
             return None
-        if get_wait_for_token(state.proxy_settings, session.login.parameters) is not None:
+        if get_wait_for_token(state.proxy_settings, self._links.login.parameters) is not None:
             return None  # a cached result may be older than the token
-        if not batch.try_begin(data, session.exchange.requests.texts) or (
-            batch.parse_end and session.server is not None
+        if not batch.try_begin(data, self._exchange.requests.texts) or (
+            batch.parse_end and self._links.server is not None
         ):
             return None  # the attached server would lack the unnamed statement
-        max_age_s = session.endpoint.stale_cache.get_max_age_s(batch.text)
+        max_age_s = self._links.endpoint.stale_cache.get_max_age_s(batch.text)
         cache_key = self._build_cache_key(batch)
         if max_age_s is None or cache_key is None:
             return None
-        result = session.endpoint.stale_cache.find(cache_key, max_age_s)
+        result = self._links.endpoint.stale_cache.find(cache_key, max_age_s)
         return None if result is None else StaleResult(batch, result)

@@ -41,9 +41,9 @@ from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_words
 from holdfast.proxy.session.decisions import Decision, Stall, Wait
-from holdfast.proxy.session.delivery import Withholding
-from holdfast.proxy.session.phase import Phase
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.delivery import Delivery, Withholding
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.server_links import ServerLinks
 
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
 _VISIBLY_RELEASED_PINS: Final = frozenset((PinReason.ADVISORY_LOCK, PinReason.LISTEN, PinReason.UNNAMED_SETTING))
@@ -64,16 +64,23 @@ class StateCheck:
     """Verification of one session's state."""
 
     __slots__ = (
+        "_delivery",
+        "_exchange",
         "_has_agent_left",
         "_is_commit_unverified",
-        "_session",
+        "_links",
         "_verified_checksum",
         "_verified_pins",
         "_version",
+        "inspection",
     )
 
-    def __init__(self, session: SessionView) -> None:
-        self._session = session
+    def __init__(self, exchange: Exchange, links: ServerLinks, delivery: Delivery) -> None:
+        self._exchange = exchange
+        self._links = links
+        self._delivery = delivery
+        self.inspection: Inspection | None = None
+        """The proxy's own queries, while they run. The client's input waits for them."""
         self._is_commit_unverified = False  # the deferred response may acknowledge a cancelled commit
         self._verified_pins: frozenset[PinReason] = EMPTY_SET
         self._verified_checksum = ""  # that of the catalog just before the last state query, if it is known
@@ -82,29 +89,27 @@ class StateCheck:
 
     def await_agent_exit(self, request: Request) -> Decision:
         """Hold a statement that the agent's connection for catalog checks would delay or fail, until that is closed."""
-        session = self._session
         if self._has_agent_left or request.kind not in (m.QUERY, m.PARSE, m.BIND):
             return None
         sql = request.sql or b""
         database = "" if may_terminate_others(sql) else find_exclusive_database(sql)
         if database is None:
             return None
-        target = session.endpoint.routing.get_primary() if session.server is None else session.server.target
+        target = self._links.endpoint.routing.get_primary() if self._links.server is None else self._links.server.target
         if target is None:
             return None
-        if session.exchange.queue.head is not None:
+        if self._exchange.queue.head is not None:
             return Stall()
 
         async def release() -> None:
-            await session.endpoint.catalog_versions.release(target, database)
+            await self._links.endpoint.catalog_versions.release(target, database)
             self._has_agent_left = True
 
         return Wait(release)
 
     def record_activity(self, kind: int, response: PendingResponse | None, buffer: bytes, start: int) -> None:
         """Record the code that the client's message at ``start`` runs."""
-        session = self._session
-        activity = session.link.activity
+        activity = self._links.current.activity
         if self._has_agent_left and kind in (m.QUERY, m.EXECUTE, m.SYNC):
             self._has_agent_left = False
         if kind == m.FUNCTION_CALL:
@@ -112,47 +117,51 @@ class StateCheck:
             activity.add(b"do 'set_config()'" if oid == SET_CONFIG_OID else b"do 'holdfast_call_%d()'" % oid)
         elif kind in (m.QUERY, m.EXECUTE) and response is not None and response.sql is not None:
             activity.add(_substitute(response.sql, response.values) if response.values else response.sql)
-            if session.exchange.state.prepared and mentions_execute(response.sql.lower()):
-                for text in session.exchange.state.find_executed(response.sql):
+            if self._exchange.state.prepared and mentions_execute(response.sql.lower()):
+                for text in self._exchange.state.find_executed(response.sql):
                     activity.add(text)
         else:
             return
         activity.require_review()
 
-    def begin(self, terminate: Callable[[m.ErrorReport], None]) -> Inspection | None:
-        """Verify the state if necessary, and return the inspection for which the client's response must wait."""
-        session = self._session
-        server = session.server
+    def begin(self, terminate: Callable[[m.ErrorReport], None], *, is_discarding: bool) -> None:
+        """Verify the state if necessary, by an `inspection` for which the client's response must wait."""
+        server = self._links.server
         if server is None:
-            return None
+            return
         if (
-            session.exchange.queue.has_ignored_syncs
-            or session.phase is Phase.DISCARDING  # the server has answered such a Sync after all
-            or session.exchange.parser.inside_frame
-            or not session.exchange.replies.is_between_messages
+            self._exchange.queue.has_ignored_syncs
+            or is_discarding  # the server has answered such a Sync after all
+            or self._exchange.parser.inside_frame
+            or not self._exchange.replies.is_between_messages
         ):
             # No query can be inserted here, for example after a failed COPY.
             self._pin_unverified(server, StateChangeRisk.LIKELY)
-            return None
-        if PinReason.DATE_STYLE in session.exchange.state.pins and (
-            style := session.exchange.replies.reported_parameters.get("DateStyle")
+            return
+        if PinReason.DATE_STYLE in self._exchange.state.pins and (
+            style := self._exchange.replies.reported_parameters.get("DateStyle")
         ):
-            session.exchange.state.adopt_date_style(style)
-        inspection = Inspection(self._check_state(server, terminate), server.write)
-        return None if inspection.is_done else inspection
+            self._exchange.state.adopt_date_style(style)
+        self.inspect(server, self._check_state(server, terminate))
+
+    def inspect(self, server: ServerConnection, steps: InspectionSteps) -> None:
+        """Run the proxy's own queries on the idle ``server``."""
+        inspection = Inspection(steps, server.write)
+        self.inspection = None if inspection.is_done else inspection
 
     def _ask_agent(self, server: ServerConnection) -> VersionSteps:
         """Return the version of the catalog. The server receives only a Sync, which it neither logs nor counts."""
-        session = self._session
         version = (
-            None if session.link.routed else session.endpoint.catalog_versions.request(server.target, server.database)
+            None
+            if self._links.current.routed
+            else self._links.endpoint.catalog_versions.request(server.target, server.database)
         )
         if version is None:
             return UNKNOWN_CATALOG_VERSION
 
         def resume(_: object) -> None:
             # The response advances the inspection, and shows that the backend has outlived the agent's sample.
-            if self._version is version and session.server is server:
+            if self._version is version and self._links.server is server:
                 server.write(m.SYNC_MESSAGE)
 
         self._version = version
@@ -163,12 +172,12 @@ class StateCheck:
         return version.result()
 
     def _needs_catalog(self, now_s: float) -> bool:
-        activity = self._session.link.activity
-        state = self._session.exchange.state
+        activity = self._links.current.activity
+        state = self._exchange.state
         has_run_ddl = state.take_has_run_ddl()
         if has_run_ddl:
             activity.treat_as_infrequent()
-        catalog = self._session.link.catalog
+        catalog = self._links.current.catalog
         if has_run_ddl and (activity.usage is not None or any(map(catalog.hazards.may_grow_with, activity.texts))):
             return True
         if has_run_ddl and all(map(_creates_empty_table, activity.texts)):
@@ -180,8 +189,8 @@ class StateCheck:
 
     def _stays_pinned(self) -> bool:
         """Return whether the session keeps its backend in any case, so that further state need not be found at once."""
-        activity = self._session.link.activity
-        if self._session.link.pool_handle is not None:
+        activity = self._links.current.activity
+        if self._links.current.pool_handle is not None:
             return False  # the connection would return to the pool with statements that no check has followed
         if PinReason.TEMPORARY not in self._verified_pins or activity.usage is not None:
             return False
@@ -189,52 +198,51 @@ class StateCheck:
 
     def _may_have_lost_pin(self, checksum: str) -> bool:
         """Return whether code without a risk may have released a pin, given the catalog's checksum if it is known."""
-        pins = self._session.exchange.state.pins - _VISIBLY_RELEASED_PINS
+        pins = self._exchange.state.pins - _VISIBLY_RELEASED_PINS
         if checksum and checksum == self._verified_checksum:  # it covers temporary objects
             pins -= {PinReason.TEMPORARY}
         return bool(pins)
 
     def _check_state(self, server: ServerConnection, terminate: Callable[[m.ErrorReport], None]) -> InspectionSteps:
-        session = self._session
-        state = session.exchange.state
-        catalog = session.link.catalog
+        state = self._exchange.state
+        catalog = self._links.current.catalog
         now_s = time.monotonic()
         must_query = state.pins != self._verified_pins or PinReason.UNVERIFIED in state.pins
         must_query |= PinReason.LISTEN in state.pins and not state.channels
-        was_hidden = hides_warnings(self._session, server)
+        was_hidden = hides_warnings(self._exchange, self._links, server)
         must_query |= state.has_run_ddl and state.may_create_temporary
         checksum = ""
         if self._needs_catalog(now_s):
-            earlier = session.link.activity.usage
-            texts = [*session.link.activity.texts, *(earlier.words if earlier is not None else ())]
+            earlier = self._links.current.activity.usage
+            texts = [*self._links.current.activity.texts, *(earlier.words if earlier is not None else ())]
             self._version = None
             is_current = yield from catalog.refresh(server, texts, self._ask_agent(server))
             self._detect_unverified_commit(server, was_hidden)
             checksum = "" if self._version is None else self._version.result().checksum
             must_query |= not is_current or self._may_have_lost_pin(checksum)
-        elif session.link.activity.texts:
+        elif self._links.current.activity.texts:
             server.backend_state.mark_unchecked(now_s)
-            if session.link.activity.is_infrequent:
-                catalog.postpone(session.link.activity.texts, now_s)
-        usage = session.link.activity.summarize()
+            if self._links.current.activity.is_infrequent:
+                catalog.postpone(self._links.current.activity.texts, now_s)
+        usage = self._links.current.activity.summarize()
         risk = usage.rate(catalog.hazards)
-        must_query |= catalog.has_hazards and session.link.activity.usage is not None
+        must_query |= catalog.has_hazards and self._links.current.activity.usage is not None
         must_query |= b"pg_temp" in usage.words
         must_query |= bool(state.pins) and not _STATE_RELEASING_KEYWORDS.isdisjoint(usage.words)
-        is_shared = session.link.pool_handle is not None and not self._verified_pins
+        is_shared = self._links.current.pool_handle is not None and not self._verified_pins
         if risk or must_query or (server.has_unverified_state and not is_shared):
             names = [name.decode() for name in usage.settings | catalog.hazards.settings]
             names += ("application_name", *state.settings)
             rows = yield from fetch_state(names)
             if isinstance(rows, m.ErrorReport):
                 state.pin(PinReason.UNVERIFIED)
-                session.link.activity.require_review()
+                self._links.current.activity.require_review()
                 return
             own_settings = dict(state.settings)
             own_pins = state.pins
-            state.reconcile(rows, session.login)
+            state.reconcile(rows, self._links.login)
             changed = (name + b"=" + value for kind, name, value in rows if kind in (b"set", b"privileged"))
-            session.exchange.requests.add_commit_flags(scan_settings(b";".join(changed)))
+            self._exchange.requests.add_commit_flags(scan_settings(b";".join(changed)))
             self._detect_unverified_commit(server, was_hidden)
             if risk is StateChangeRisk.OPAQUE:
                 state.pin(PinReason.UNNAMED_SETTING)
@@ -247,28 +255,27 @@ class StateCheck:
             self._verified_pins = state.pins
             self._verified_checksum = checksum
             server.mark_state_verified()
-        session.link.activity.clear()
+        self._links.current.activity.clear()
 
     def _detect_unverified_commit(self, server: ServerConnection, was_hidden: bool) -> None:
         """Require a verification of the deferred response if this check has revealed that warnings are suppressed."""
-        is_deferred = self._session.delivery.reason is Withholding.STATE_CHECK
-        if is_deferred and not was_hidden and hides_warnings(self._session, server):
-            activity = self._session.link.activity
+        is_deferred = self._delivery.reason is Withholding.STATE_CHECK
+        if is_deferred and not was_hidden and hides_warnings(self._exchange, self._links, server):
+            activity = self._links.current.activity
             self._is_commit_unverified = activity.usage is not None or not all(map(is_read_only, activity.texts))
 
     def verify_deferred_commit(self, inspection: Inspection, complete: Callable[[Inspection], None]) -> bool:
         """Start the verification that the deferred response needs, if any; return whether the response must wait."""
-        session = self._session
-        server = session.server
-        verifier = session.endpoint.commit_verifier
+        server = self._links.server
+        verifier = self._links.endpoint.commit_verifier
         if not self._is_commit_unverified or server is None:
             return False
         requirement = verifier.choose_requirement(
-            server, session.exchange.requests.commit_flags, session.exchange.sent_s, lambda: False
+            server, self._exchange.requests.commit_flags, self._exchange.sent_s, lambda: False
         )
         on_result = partial(self._finish_deferred_commit, inspection, server, complete)
         self._is_commit_unverified = requirement is not None and verifier.verify(
-            server, requirement, session.endpoint.settings.timeouts.hold_timeout_ms, on_result
+            server, requirement, self._links.endpoint.settings.timeouts.hold_timeout_ms, on_result
         )
         if self._is_commit_unverified:
             server.pause_reading(True)
@@ -277,13 +284,14 @@ class StateCheck:
     def _finish_deferred_commit(
         self, inspection: Inspection, server: ServerConnection, complete: Callable[[Inspection], None], is_durable: bool
     ) -> None:
-        if self._session.inspection is inspection:
+        if self.inspection is inspection:
             self._is_commit_unverified = not is_durable
-            server.pause_reading(self._session.links.is_client_backlogged)
+            server.pause_reading(self._links.is_client_backlogged)
             complete(inspection)
 
     def end(self) -> bool:
-        """Return whether the deferred response acknowledges a commit that could not be verified."""
+        """End the inspection; return whether the deferred response acknowledges a commit that is not verified."""
+        self.inspection = None
         result = self._is_commit_unverified
         self._is_commit_unverified = False
         self._version = None
@@ -291,21 +299,23 @@ class StateCheck:
 
     def _pin_unverified(self, server: ServerConnection, threshold: StateChangeRisk) -> None:
         """Pin the session if it may have state that the server cannot be asked about now."""
-        session = self._session
-        is_distrusted = server.has_unverified_state and session.link.pool_handle is None
-        if is_distrusted or session.link.activity.summarize().rate(session.link.catalog.hazards) >= threshold:
-            session.exchange.state.pin(PinReason.UNVERIFIED)
+        is_distrusted = server.has_unverified_state and self._links.current.pool_handle is None
+        if (
+            is_distrusted
+            or self._links.current.activity.summarize().rate(self._links.current.catalog.hazards) >= threshold
+        ):
+            self._exchange.state.pin(PinReason.UNVERIFIED)
 
     def on_server_lost(self, server: ServerConnection) -> None:
-        is_checking = self._session.inspection is not None
+        is_checking = self.inspection is not None
         self._pin_unverified(server, StateChangeRisk.POSSIBLE if is_checking else StateChangeRisk.LIKELY)
 
 
-def hides_warnings(session: SessionView, server: ServerConnection) -> bool:
+def hides_warnings(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> bool:
     """Return whether warnings may be suppressed, and flag the session if a routine that it uses can do so."""
-    requests = session.exchange.requests
-    activity = session.link.activity
-    quiet = session.link.catalog.hazards.warning_suppressors
+    requests = exchange.requests
+    activity = links.current.activity
+    quiet = links.current.catalog.hazards.warning_suppressors
     if (requests.commit_flags | server.commit_flags) & HIDES_WARNINGS:
         return True
     if quiet is None or (activity.usage is None and not any(map(quiet.is_named_in, activity.texts))):

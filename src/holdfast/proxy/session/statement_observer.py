@@ -18,7 +18,7 @@ from holdfast.proxy.endpoint.error_counter import ErrorCounter
 from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
 from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
 from holdfast.proxy.reads.canary import CanaryTraffic
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.session import Session
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -125,7 +125,7 @@ def _normalize(sql: bytes) -> tuple[str, str]:
 
 
 def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
-    session: SessionView = timer.session
+    session: Session = timer.session
     client = session.client.build_identity(session.login)
     server = timer.server
     query_id, text = _normalize(sql)

@@ -31,10 +31,11 @@ from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
-from holdfast.proxy.session.permits import WorkEnd
+from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.permits import Permits, WorkEnd
 from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.restart import is_declared_safe, list_batch_statements, plan_move, plan_requeue
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
 _WITHHELD_BYTES_MAX: Final = 32 << 20
@@ -87,10 +88,13 @@ class ThrottleCancellation:
             self.is_confirmed = False
 
 
-class ThrottleHost(SessionView, Protocol):
-    """A session, with the events by which `Throttle` acts on its running statement."""
+class ThrottleHost(Protocol):
+    """The members of `Session` by which `Throttle` acts on its running statement."""
 
-    def set_throttled(self, is_throttled: bool) -> None: ...
+    @property
+    def phase(self) -> Phase: ...
+
+    def is_unblocked(self) -> bool: ...
 
     def track_messages(self) -> None: ...
 
@@ -101,14 +105,17 @@ class SessionThrottling:
     """A session's interface to `Throttle`. It is created when the session may first have to wait."""
 
     __slots__ = (
-        *("_is_delayed", "_is_query_running", "_is_writing", "_session", "_waiter", "_write_s", "throttle_permit"),
-        *("_has_joined_burst", "_is_in_burst", "prediction", "usage"),
+        *("_exchange", "_has_joined_burst", "_is_delayed", "_is_in_burst", "_is_query_running", "_is_writing"),
+        *("_links", "_permits", "_session", "_waiter", "_write_s", "prediction", "throttle_permit", "usage"),
     )
 
-    def __init__(self, session: ThrottleHost) -> None:
+    def __init__(self, session: ThrottleHost, exchange: Exchange, links: ServerLinks, permits: Permits) -> None:
         self._session = session
+        self._exchange = exchange
+        self._links = links
+        self._permits = permits
         self.throttle_permit = ThrottlePermit(self)
-        self.usage = session.usage
+        self.usage = permits.usage
         self.prediction: Prediction | None = None
         self._is_in_burst = False  # `_waiter` is a wait for a burst window
         self._has_joined_burst = False  # a batch waits for that only once
@@ -121,17 +128,16 @@ class SessionThrottling:
 
     def decide(self, request: Request) -> Decision:
         """Make a batch wait for its query's limit, if possible without a permit and a pooled connection."""
-        session = self._session
-        queue = session.exchange.queue
-        session.set_throttled(self.throttle_permit.limit is not None)  # a class comment replaces the permit
+        queue = self._exchange.queue
+        self._permits.set_throttled(self.throttle_permit.limit is not None)  # a class comment replaces the permit
         is_new_batch = queue.is_between_statements and queue.status != m.IN_FAILED_TRANSACTION
-        is_due = is_new_batch and self._waiter is None and session.endpoint.throttle.may_delay_any
+        is_due = is_new_batch and self._waiter is None and self._links.endpoint.throttle.may_delay_any
         if is_due and not self._restricts_write(request):
-            self._request(list_upcoming(request.buffer, request.start, session.exchange.requests.texts))
+            self._request(list_upcoming(request.buffer, request.start, self._exchange.requests.texts))
         if self._waiter is None:
             return None
         if self._plan_move() is not None:
-            session.permits.release(WorkEnd.DEFERRED)
+            self._permits.release(WorkEnd.DEFERRED)
         return Wait(self._wait, releases_server=not self._is_in_burst)
 
     def must_wait_to_route(self, sql: bytes) -> bool:
@@ -146,18 +152,17 @@ class SessionThrottling:
 
     def _request(self, texts: Sequence[bytes]) -> None:
         """Take the permit that the statements of a batch need, if any, or else create the waiter."""
-        session = self._session
-        throttle = session.endpoint.throttle
+        throttle = self._links.endpoint.throttle
         if self.throttle_permit.limit is not None:
             self._is_query_running = any(
-                throttle.is_query_of(self.throttle_permit.query, session.usage, sql) for sql in texts
+                throttle.is_query_of(self.throttle_permit.query, self.usage, sql) for sql in texts
             )
             return
         for sql in texts if throttle.counter.is_enforcing else ():
-            if (prediction := throttle.predict(session.permit, self.usage, sql)) is not None:
+            if (prediction := throttle.predict(self._permits.admission, self.usage, sql)) is not None:
                 self._request_limit(prediction, texts)
                 return
-        if self._has_joined_burst or session.permit.traffic_class == _UNDELAYED_CLASS:
+        if self._has_joined_burst or self._permits.admission.traffic_class == _UNDELAYED_CLASS:
             return
         for sql in texts:
             self._waiter = throttle.join_burst(self.usage, sql)
@@ -167,15 +172,14 @@ class SessionThrottling:
                 return
 
     def _request_limit(self, prediction: Prediction, texts: Sequence[bytes]) -> None:
-        session = self._session
-        throttle = session.endpoint.throttle
+        throttle = self._links.endpoint.throttle
         self.throttle_permit.has_locks = self._may_block_others()
         if prediction.query.limit.rule is ThrottleRule.DEADLOCKS and self.throttle_permit.has_locks:
             return
         self.prediction = prediction
-        self._is_query_running = any(throttle.is_query_of(prediction.query, session.usage, sql) for sql in texts)
+        self._is_query_running = any(throttle.is_query_of(prediction.query, self.usage, sql) for sql in texts)
         result = throttle.request(self, prediction)
-        session.set_throttled(self.throttle_permit.limit is not None)
+        self._permits.set_throttled(self.throttle_permit.limit is not None)
         if result is True:
             return
         self._waiter = asyncio.get_running_loop().create_future()
@@ -184,7 +188,11 @@ class SessionThrottling:
 
     def _plan_move(self) -> Restart | None:
         """Return the way to wait without a connection. A routed transaction would not return to its standby."""
-        return None if self._is_in_burst or self._session.link.routed is not None else plan_move(self._session)
+        return (
+            None
+            if self._is_in_burst or self._links.current.routed is not None
+            else plan_move(self._exchange, self._links)
+        )
 
     def _restricts_write(self, request: Request) -> bool:
         """Prepare the rejection or the delay of a batch that adds data, if the primary's agent asks for it.
@@ -192,12 +200,11 @@ class SessionThrottling:
         A transaction is delayed once, before it has locks, and in proportion to the session's earlier writes. Short
         transactions therefore wait far less than a bulk load.
         """
-        session = self._session
-        restriction = session.endpoint.throttle.write_restriction
-        if restriction is None or session.link.routed is not None:
+        restriction = self._links.endpoint.throttle.write_restriction
+        if restriction is None or self._links.current.routed is not None:
             self._write_s = 0.0
             return False
-        texts = list_upcoming(request.buffer, request.start, session.exchange.requests.texts, one_batch=True)
+        texts = list_upcoming(request.buffer, request.start, self._exchange.requests.texts, one_batch=True)
         if not any(map(adds_data, texts)):
             return False
         loop = asyncio.get_running_loop()
@@ -205,7 +212,7 @@ class SessionThrottling:
             self._waiter = loop.create_future()
             self._waiter.set_result(build_writes_rejected_error(restriction.reason))
             return True
-        if self._is_delayed or session.permit.traffic_class == _UNDELAYED_CLASS or self._may_block_others():
+        if self._is_delayed or self._permits.admission.traffic_class == _UNDELAYED_CLASS or self._may_block_others():
             self._is_writing = True
             return False
         delay_s = min(_MAX_WRITE_DELAY_S, restriction.slowdown * max(_MIN_WRITE_S, self._write_s))
@@ -217,37 +224,34 @@ class SessionThrottling:
 
     def _may_block_others(self) -> bool:
         """Return whether the session may hold locks beyond those of a read, or cannot give up a pooled connection."""
-        session = self._session
-        if PinReason.ADVISORY_LOCK in session.exchange.state.pins:
+        if PinReason.ADVISORY_LOCK in self._exchange.state.pins:
             return True
-        if session.exchange.queue.status == m.IDLE or self._plan_move() is not None:
+        if self._exchange.queue.status == m.IDLE or self._plan_move() is not None:
             return False
-        may_have_written = session.exchange.queue.writes != Writes.NONE
-        return may_have_written or session.link.pool_handle is not None
+        may_have_written = self._exchange.queue.writes != Writes.NONE
+        return may_have_written or self._links.current.pool_handle is not None
 
     async def _wait(self) -> Reject | Restart | None:
         """Wait until the statement may run. A `Restart` gives up the connection, and the wait then begins again."""
-        session = self._session
         waiter = self._waiter
         assert waiter is not None
-        if session.server is not None and session.exchange.queue.status == m.IN_TRANSACTION:
+        if self._links.server is not None and self._exchange.queue.status == m.IN_TRANSACTION:
             # Any message stops idle_in_transaction_session_timeout, as the statement itself would have.
-            session.server.write(_FLUSH)
-            if session.link.pool_handle is None:
+            self._links.server.write(_FLUSH)
+            if self._links.current.pool_handle is None:
                 await asyncio.wait((waiter,), timeout=ProxyTimeouts.throttled_idle_timeout_ms / 1000)
             if not waiter.done() and (move := self._plan_move()) is not None:
                 return move
         return await self._await_turn()
 
     async def _await_turn(self) -> Reject | None:
-        session = self._session
         assert self._waiter is not None
         error = await self._waiter
         self._waiter = None
         self._is_in_burst = False
         if error is None:
             return None
-        session.endpoint.counters.record_shed(session.permit.traffic_class)
+        self._links.endpoint.counters.record_shed(self._permits.admission.traffic_class)
         return Reject(error)
 
     def on_wait_ended(self, error: m.ErrorReport | None) -> None:
@@ -258,7 +262,7 @@ class SessionThrottling:
         self.prediction = prediction
         self.throttle_permit.is_trial = False
         self.throttle_permit.is_preferred = False
-        self._session.set_throttled(True)
+        self._permits.set_throttled(True)
         self._is_query_running = True
         self._session.track_messages()  # only the general path releases the permit
 
@@ -267,28 +271,27 @@ class SessionThrottling:
 
         ``is_last`` is false if later batches of a pipeline are running, one of which may have the query.
         """
-        session = self._session
         limit = self.throttle_permit.limit
         if self._is_writing:
-            self._write_s += time.monotonic() - session.exchange.sent_s
+            self._write_s += time.monotonic() - self._exchange.sent_s
         self._is_writing = False
         self._is_delayed &= not is_idle
         self._has_joined_burst = False
         if limit is not None and is_last and self._waiter is None and (self._is_query_running or is_idle):
-            throttle = session.endpoint.throttle
-            duration_ms = (time.monotonic() - session.exchange.sent_s) * 1000 if self._is_query_running else 0.0
-            server_name = PRIMARY if session.server is None else get_server_name(session.server)
+            throttle = self._links.endpoint.throttle
+            duration_ms = (time.monotonic() - self._exchange.sent_s) * 1000 if self._is_query_running else 0.0
+            server_name = PRIMARY if self._links.server is None else get_server_name(self._links.server)
             if self.usage.running_hash >= 0:  # otherwise the batch has only prepared the statement
-                throttle.complete(self, session.permit, server_name, duration_ms)
+                throttle.complete(self, self._permits.admission, server_name, duration_ms)
             throttle.release(self.throttle_permit)
             self._is_query_running = False
-        session.set_throttled(self.throttle_permit.limit is not None)
+        self._permits.set_throttled(self.throttle_permit.limit is not None)
 
     def release(self) -> None:
         """Release the permit of a statement that will not complete, or give up the wait for it."""
-        self._session.set_throttled(False)
+        self._permits.set_throttled(False)
         self.throttle_permit.is_trial = False  # an interrupted trial may have been expensive, and allows no other
-        self._session.endpoint.throttle.release(self.throttle_permit)
+        self._links.endpoint.throttle.release(self.throttle_permit)
         if self._waiter is not None and self._is_in_burst:
             self.on_wait_ended(None)  # so that the next one gets its turn
         self._waiter = None
@@ -304,23 +307,23 @@ class SessionThrottling:
 
     def find_interruptible(self) -> ServerConnection | None:
         """Return the connection if it runs a transaction's first statement, which reads or deadlocks."""
-        session = self._session
-        queue = session.exchange.queue
-        if self.throttle_permit.limit is None or queue.head is None or session.link.routed is not None:
+        queue = self._exchange.queue
+        if self.throttle_permit.limit is None or queue.head is None or self._links.current.routed is not None:
             return None
-        if not (session.is_unblocked() and session.exchange.replies.is_between_messages):
+        if not (self._session.is_unblocked() and self._exchange.replies.is_between_messages):
             return None
         if self.keeps_deadlocking:  # it fails, and is not sent again
-            is_single = len(list_batch_statements(session) or ()) == 1
-            return session.server if is_single and queue.status == m.IDLE and not session.exchange.state.pins else None
-        action, _ = plan_requeue(session, is_canceled=False)
-        return session.server if action is Action.CANCEL else None
+            is_single = len(list_batch_statements(self._exchange) or ()) == 1
+            return (
+                self._links.server if is_single and queue.status == m.IDLE and not self._exchange.state.pins else None
+            )
+        action, _ = plan_requeue(self._exchange, self._links, is_canceled=False)
+        return self._links.server if action is Action.CANCEL else None
 
     def summarize_repeated(self) -> CodeSummary:
-        session = self._session
-        if self.keeps_deadlocking or is_declared_safe(session):
+        if self.keeps_deadlocking or is_declared_safe(self._links):
             return CodeSummary()
-        return summarize_batch(session.exchange.attempt.sent or b"", session.exchange.state.prepared)
+        return summarize_batch(self._exchange.attempt.sent or b"", self._exchange.state.prepared)
 
     def interrupt(self) -> Callable[[bool], None]:
         return self._session.begin_cancellation(ThrottleCancellation(is_deadlock=self.keeps_deadlocking))

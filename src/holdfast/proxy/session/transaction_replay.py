@@ -22,11 +22,12 @@ from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, normalize
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
+from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.restart import Interruption
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.server_links import ServerLinks
 
 
-class ReplayHost(SessionView, Protocol):
+class ReplayHost(Protocol):
     """The session, for which a replay takes the place of the client."""
 
     def resume_input(self, server: ServerConnection | None = None, data: bytes = b"") -> asyncio.Task[None] | None: ...
@@ -38,6 +39,8 @@ class TransactionReplay:
     def __init__(
         self,
         session: ReplayHost,
+        exchange: Exchange,
+        links: ServerLinks,
         interruption: Interruption,
         held_input: bytes,
         on_end: Callable[[TransactionReplay], None],
@@ -50,9 +53,11 @@ class TransactionReplay:
         """The client's input that the lost server never received."""
         self.unsent = plan.unanswered + plan.remainder
         """Recorded requests that the session has not been given again."""
-        self.prepared_at_loss = dict(session.exchange.state.prepared), dict(session.exchange.state.shapes)
+        self.prepared_at_loss = dict(exchange.state.prepared), dict(exchange.state.shapes)
         self.failure: ReplayResult | IneligibleReason | None = None
         self._session = session
+        self._exchange = exchange
+        self._links = links
         self._on_end = on_end
         self._expected = deque(response for exchange in plan.exchanges for response in exchange.responses)
         self._expected_notices = deque(plan.notices)
@@ -108,22 +113,21 @@ class TransactionReplay:
         return normalize(response) == self._expected[0] and not lacks_notice
 
     async def _run(self, plan: ReplayPlan) -> None:
-        session = self._session
         waited_s = max(0.0, time.time() - self.interruption.lost_at_s)
         try:
-            async with asyncio.timeout(session.endpoint.settings.timeouts.hold_timeout_ms / 1000 - waited_s):
+            async with asyncio.timeout(self._links.endpoint.settings.timeouts.hold_timeout_ms / 1000 - waited_s):
                 await self._replay_on_next_primary(plan)
         except (TimeoutError, HoldFailedError, ServerRefusedError, ServerUnavailableError):
             if self.failure is not None or not self._may_commit:
-                server = session.server
+                server = self._links.server
                 self._give_up()
                 if server is not None:  # a backend that waits for a lock does not notice a closed connection
-                    await session.endpoint.cancel(server)
+                    await self._links.endpoint.cancel(server)
                 return
         self._succeed()
 
     async def _replay_on_next_primary(self, plan: ReplayPlan) -> None:
-        server = await self.interruption.await_primary(self._session)
+        server = await self.interruption.await_primary(self._links)
         if self.interruption.next_action is not Action.REPLAY:
             if server is not None:
                 server.close()
