@@ -22,10 +22,10 @@ OWNED_BY_MODULE = {
     "commit_tracking.py": {"batch", "_batch", "commit", "response"},
     "confirmation.py": {"delivery"},
     "injected_messages.py": {"response"},
+    "interruption.py": {"interruption"},
     "preflight.py": {"response"},
     "read_routing.py": {"replica", "_database"},
-    "recovery.py": {"replays"},
-    "restart.py": {"interruption"},
+    "recovery.py": {"interruption", "replays"},
     "throttling.py": {"throttle_permit"},
 } | dict.fromkeys(SESSION_CLASSES, OWNED_BY_SESSION)
 """The objects whose fields a module may assign: its own, statistics, and the records of messages that it is sending."""

@@ -93,7 +93,7 @@ async def test_outside_effect_happens_once_unless_the_operator_declares_it_safe(
         return dict(scratch.query("select sequencename, last_value from pg_sequences", "scratch"))
 
     # This earlier search finds some of the cases, and would hide them from the check and from the control.
-    monkeypatch.setattr("holdfast.proxy.session.restart.may_write_remotely", lambda links: False)
+    monkeypatch.setattr("holdfast.proxy.session.interruption.may_write_remotely", lambda links: False)
     monkeypatch.setattr(ProxyTimeouts, "max_retryable_read_ms", 60_000)
     await enable_replay(pair, "session")
     await set_policy(pair.cluster, admission=False, transaction_replay="app" if is_declared_safe else "other")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.fast_batch import BATCH_BYTES_MAX, iter_messages
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
@@ -80,6 +81,13 @@ class Attempt:
         """Return whether ``report`` is a standby's answer to the first attempt."""
         check = self.pending_check
         return check is not None and check.is_server_error and report is check.error
+
+    def adjust_error(self, report: m.ErrorReport) -> m.ErrorReport:
+        """Replace an error that claims that nothing was executed, if an earlier attempt may have written."""
+        earlier = self.earlier_loss
+        if earlier is None or not earlier.may_have_written:
+            return report
+        return build_outcome_unknown_error(earlier.reason)
 
     def on_attached(self) -> None:
         """Forget the preamble and the check, which the new connection has run."""

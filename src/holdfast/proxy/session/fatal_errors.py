@@ -17,8 +17,8 @@ from holdfast.proxy.protocol.connection_loss import (
 )
 from holdfast.proxy.protocol.resend_rules import Fact
 from holdfast.proxy.session.exchange import Exchange
+from holdfast.proxy.session.interruption import Interruption
 from holdfast.proxy.session.listen import list_fatal_pins
-from holdfast.proxy.session.restart import Interruption
 from holdfast.proxy.session.server_links import ServerLinks
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
 

@@ -13,8 +13,8 @@ from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 from holdfast.proxy.session.decisions import Reject
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.permits import Permits
-from holdfast.proxy.session.restart import describe_repetition, is_declared_safe
 from holdfast.proxy.session.server_links import ServerLinks
+from holdfast.proxy.session.work_facts import describe_repetition, is_declared_safe
 from holdfast.system import schedule
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Protocol
 
 import structlog
@@ -13,86 +14,74 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.endpoint.replay_tracker import ReplayResult
-from holdfast.proxy.errors import build_loss_error, build_loss_response
+from holdfast.proxy.errors import build_loss_error, build_loss_response, build_transaction_lost_error
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import build_committed_response
+from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.prerequisites import read_first_executed
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
-from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_transaction
+from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, ends_lost_transaction
+from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.request_timer import HELD, RequestTimer
-from holdfast.proxy.protocol.resend_rules import Action, Fact
+from holdfast.proxy.protocol.resend_rules import REPEATABLE, Action, Fact
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import apply_synthesized
-from holdfast.proxy.session.decisions import Restart
+from holdfast.proxy.session.decisions import Reject, Restart
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fatal_errors import find_fatal_error
+from holdfast.proxy.session.interruption import Interruption
 from holdfast.proxy.session.permits import Permits
-from holdfast.proxy.session.phase import Phase
-from holdfast.proxy.session.restart import EMPTY_TRANSACTION, Interruption
+from holdfast.proxy.session.restart import EMPTY_TRANSACTION, plan_retry
 from holdfast.proxy.session.server_links import ServerLinks
 from holdfast.proxy.session.transaction_replay import ReplayHost, TransactionReplay
+from holdfast.proxy.session.work_facts import describe_repetition
 
 log = structlog.get_logger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class Replayed:
-    """The transaction continues on the new primary."""
-
-    unsent: bytes
-    """The client's input that the session has yet to process."""
-
-
-@dataclass(frozen=True, slots=True)
-class DeferredLoss:
-    """The transaction cannot continue, but its client receives an error only if it tries to."""
-
-    reason: str
-    substitute: Restart | None
-    """The transaction that a COMMIT may end instead; None if only a ROLLBACK may succeed."""
-
-
-@dataclass(frozen=True, slots=True)
-class LossReport:
-    """The outcome of work that is not sent again, as the client must learn it."""
-
-    interruption: Interruption
-    response: bytes
-    """The answer to the unanswered batches; empty if there are none, or if `fatal_error` answers them."""
-    fatal_error: m.ErrorReport | None = None
-    is_survivable_error: bool = False
-    """True if work has failed and the session continues."""
-    open_batch: RejectedBatch | None = None
-    """The failed batch whose Sync the client has yet to send."""
-
-
-RecoveryResult = Restart | Replayed | DeferredLoss | LossReport | None
-"""None if the session has ended meanwhile."""
-
-
 class RecoveryHost(ReplayHost, Protocol):
-    """A session, with the operations that a recovery needs. `Session` describes them."""
+    """The members of `Session` by which a recovery stops and continues the input."""
+
+    client: ClientConnection
+    timer: RequestTimer
 
     @property
-    def phase(self) -> Phase: ...
-
-    @property
-    def client(self) -> ClientConnection: ...
-
-    @property
-    def timer(self) -> RequestTimer: ...
+    def is_closed(self) -> bool: ...
 
     def wait_for_facts(self, recovery: LossRecovery) -> None: ...
 
     def rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None: ...
 
-    def end_recovery(self, result: RecoveryResult) -> None: ...
+    def resend(self, restart: Restart) -> None: ...
+
+    def discard_batch(self, batch: RejectedBatch) -> None: ...
+
+    def end_at_next_message(self, error: m.ErrorReport) -> None: ...
+
+    def terminate(self, report: m.ErrorReport | None) -> None: ...
+
+    def on_client_lost(self) -> None: ...
+
+    def forget_recovery(self) -> None: ...
 
 
 class LossRecovery:
-    """One recovery, which exists from the detachment of the lost server until it calls `end_recovery`."""
+    """Everything that follows the detachment of a lost server, until the loss is hidden or the client has been told.
 
-    __slots__ = ("_exchange", "_interruption", "_links", "_permits", "_session", "replay")
+    ``unreported_reason`` is that of the previous recovery, if the client has not learned of it yet.
+    """
+
+    __slots__ = (
+        "_exchange",
+        "_interruption",
+        "_links",
+        "_permits",
+        "_session",
+        "is_running",
+        "replay",
+        "unreported_reason",
+    )
 
     def __init__(
         self,
@@ -101,19 +90,24 @@ class LossRecovery:
         links: ServerLinks,
         permits: Permits,
         interruption: Interruption,
+        unreported_reason: str | None,
     ) -> None:
         self._session = session
         self._exchange = exchange
         self._links = links
         self._permits = permits
         self._interruption = interruption
+        self.is_running = True
+        """False once the session processes its client's input again."""
         self.replay: TransactionReplay | None = None
+        self.unreported_reason = unreported_reason
+        """The reason for which an idle transaction was lost, until the client has been told."""
 
     @property
     def unresolved(self) -> Interruption | None:
         """The loss, until a replay has begun and its transaction is known not to have committed."""
         is_resolved = self.replay is not None and Fact.NOT_COMMITTED in self._interruption.facts
-        return None if is_resolved else self._interruption
+        return self._interruption if self.is_running and not is_resolved else None
 
     @property
     def has_failed(self) -> bool:
@@ -127,12 +121,13 @@ class LossRecovery:
         if action in (Action.RESEND, Action.RESEND_READ_ONLY):
             self._links.endpoint.counters.reads_retried += action is Action.RESEND_READ_ONLY
             self._exchange.state.on_connection_lost()
-            self._session.end_recovery(interruption.build_restart())
+            self._end()
+            self._session.resend(plan_retry(interruption))
         elif action in (Action.PROBE_SERVER, Action.RESOLVE_COMMIT):
             self._session.wait_for_facts(self)
         elif action is Action.AWAIT_PRIMARY:
             self.replay = TransactionReplay(
-                self._session, self._exchange, self._links, interruption, self._exchange.parser.take(), self._end_replay
+                self._session, self._exchange, self._links, interruption, self._await_primary, self._end_replay
             )
             self._session.rewind(m.IDLE, *self._exchange.state.get_previous_prepared())
             if self._exchange.record is not None:
@@ -140,43 +135,138 @@ class LossRecovery:
         else:
             if (reason := interruption.ineligible_reason) is not None:
                 self._count_replay(reason)
-            self._session.end_recovery(self._apply_outcome())
+            self._report_outcome()
 
     async def establish_facts(self) -> None:
         """Look up the outcome of the commit, or else find out whether the server is still running."""
-        if Fact.MAY_RESOLVE in self._interruption.facts:
-            await self._interruption.resolve_commit(self._links)
-        else:
-            await self._interruption.probe_server(self._links)
+        interruption = self._interruption
+        if Fact.MAY_RESOLVE in interruption.facts:
+            await self._resolve_commit()
+            return
+        if not await self._is_server_running():
+            interruption.facts |= Fact.ACCIDENTAL
+        interruption.facts &= ~Fact.MAY_PROBE
+
+    async def _resolve_commit(self) -> None:
+        interruption = self._interruption
+        assert interruption.loss.token is not None
+        endpoint = self._links.endpoint
+        timeout_ms = endpoint.settings.timeouts.hold_timeout_ms
+        outcome = await endpoint.commit_tracker.resolve_outcome(interruption.loss.token, timeout_ms)
+        interruption.facts &= ~Fact.MAY_RESOLVE
+        if outcome is TransactionOutcome.COMMITTED:
+            interruption.outcome = outcome
+        elif outcome is TransactionOutcome.ABORTED and interruption.is_abort_final:
+            interruption.outcome = outcome
+            interruption.facts |= Fact.NOT_COMMITTED
+
+    async def _await_primary(self) -> ServerConnection | None:
+        """Return a connection to the primary of another epoch, if there is one.
+
+        Raises `HoldFailedError`, `ServerRefusedError` or `ServerUnavailableError`.
+        """
+        interruption = self._interruption
+        endpoint = self._links.endpoint
+        interruption.facts &= ~Fact.MAY_AWAIT
+        if await self._is_server_running():
+            return None
+        lost_target = interruption.server.target
+        lost_at_s = interruption.lost_at_s
+        while (server := await endpoint.acquire(self._links)).target.epoch == lost_target.epoch:
+            server.close()
+            if server.connected_at_s > lost_at_s:  # an older, pooled connection may be about to fail as well
+                return None
+        interruption.facts |= Fact.NEW_PRIMARY
+        if endpoint.routing.may_have_lost_commits(lost_target, server.target):
+            interruption.facts &= ~Fact.SYNCHRONOUS
+        elif isinstance(interruption.plan, ReplayPlan):
+            interruption.effect = await endpoint.replays.effects.rate(server, interruption.plan.code, lost_at_s)
+        interruption.facts &= ~REPEATABLE
+        interruption.facts |= describe_repetition(
+            self._links, interruption.running, interruption.effect, permitted=Effect.WRITES
+        )
+        if interruption.has_only_read:
+            interruption.facts |= Fact.NOT_COMMITTED
+        return server
+
+    async def _is_server_running(self) -> bool:
+        """Try a login. The server's error does not tell: a shutdown and pg_terminate_backend() both send 57P01."""
+        endpoint = self._links.endpoint
+        probe: ServerConnection | None
+        try:
+            if Fact.ROUTED in self._interruption.facts:
+                probe = await endpoint.replicas.connect(self._interruption.server.target, self._links.login.parameters)
+            else:
+                probe = await endpoint.connect(self._interruption.server.target, self._links)
+        except ServerRefusedError:
+            return True
+        except ServerUnavailableError:
+            return False
+        if probe is not None:
+            probe.close()
+        return probe is not None
 
     def abandon(self) -> None:
         """Stop, because the session has ended."""
-        if self.replay is None:
-            self._record_response(ClientResponse.DISCONNECTED)
-            self._session.end_recovery(None)
-        else:
+        if self.replay is not None:
             self.replay.interrupt()
+        elif self.is_running:
+            self._record_response(ClientResponse.DISCONNECTED)
+            self._end()
+
+    def _end(self) -> None:
+        self.is_running = False
+        self.replay = None
+        if self.unreported_reason is None:
+            self._session.forget_recovery()
+
+    def mark_reported(self) -> None:
+        """Record that the client has received an error for its lost transaction, or has ended that itself."""
+        self.unreported_reason = None
+        if not self.is_running:
+            self._session.forget_recovery()
+
+    def report_lost_transaction(self, request: Request, reason: str) -> Reject | None:
+        """Report the loss of an idle transaction, unless the message is part of a ROLLBACK.
+
+        The loss stays unreported until the ROLLBACK runs, because the client may only prepare it, and a COMMIT would
+        then roll back without an error. A COMMIT may end the substitute for a block that has only read.
+        """
+        sql = request.sql
+        if request.kind == m.DESCRIBE:
+            sql = self._exchange.requests.get_described_sql(request.buffer, request.start)
+        is_end = ends_lost_transaction(sql or b"", may_commit=self._exchange.queue.status == m.IN_TRANSACTION)
+        if not (is_end or request.kind == m.CLOSE or self._exchange.queue.is_skipping):
+            return Reject(build_transaction_lost_error(reason))
+        if request.kind in EXECUTING_MESSAGES:
+            self.mark_reported()
+        return None
 
     def _end_replay(self, replay: TransactionReplay) -> None:
         """End the recovery. After a failure, the session is in the state that it would have without a replay."""
-        if self._session.phase is not Phase.CLOSED:
+        if not self._session.is_closed:
             # The failure may have taken the client too, whose transaction could hold locks on the new primary.
             self._session.client.abort_if_lost()
             if self._try_defer_loss(replay):
                 return
         self._count_replay(replay.failure or ReplayResult.REPLAYED)
-        if self._session.phase is Phase.CLOSED:
+        if self._session.is_closed:
             self._record_response(ClientResponse.ROLLED_BACK_OR_REPLAYED)
-            self._session.end_recovery(None)
+            self._end()
         elif replay.failure is None:
             self._record_response(ClientResponse.REPLAYED)
-            self._session.end_recovery(Replayed(replay.unsent + replay.held_input))
+            self._end()
+            self._exchange.parser.append(replay.unsent + replay.held_input)
+            asyncio.get_running_loop().call_soon(self._session.resume_input)  # a response may be half processed
         else:
-            self._session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)
-            self._exchange.parser.take()
-            self._exchange.parser.append(replay.held_input)
+            self._undo_replay(replay, self._interruption.loss.status, replay.held_input)
             self._session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
-            self._session.end_recovery(self._apply_outcome())
+            self._report_outcome()
+
+    def _undo_replay(self, replay: TransactionReplay, status: int, client_input: bytes) -> None:
+        self._session.rewind(status, *replay.prepared_at_loss)
+        self._exchange.parser.take()
+        self._exchange.parser.append(client_input)
 
     def _try_defer_loss(self, replay: TransactionReplay) -> bool:
         """Keep the session after a mismatch, if its client ends the transaction next, or may yet do so.
@@ -191,13 +281,18 @@ class LossRecovery:
         is_ending = ends_lost_transaction(read_first_executed(upcoming, 0, interruption.texts), may_commit=may_commit)
         if not (is_ending or interruption.was_idle_in_transaction):
             return False
-        self._session.rewind(m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, *replay.prepared_at_loss)
-        self._exchange.parser.take()
-        self._exchange.parser.append(upcoming)
+        self._undo_replay(replay, m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, upcoming)
         self._count_replay(ReplayResult.REPLAYED if is_ending else ReplayResult.MISMATCHED)
         if not is_ending:
             self._record_loss()
-        self._session.end_recovery(DeferredLoss(interruption.reason, EMPTY_TRANSACTION if may_commit else None))
+        self.unreported_reason = interruption.reason
+        self._end()
+        if self._session.is_closed:
+            return True
+        if may_commit:
+            self._session.resend(EMPTY_TRANSACTION)
+        else:
+            self._session.resume_input()
         return True
 
     def _count_replay(self, result: ReplayResult | IneligibleReason) -> None:
@@ -206,21 +301,34 @@ class LossRecovery:
             login = self._links.login
             log.info("transaction.not_replayed", reason=result.value, user=login.user, database=login.database)
 
-    def _apply_outcome(self) -> LossReport:
-        """Bring the session's state in line with what has become of its work, if it had any."""
+    def _report_outcome(self) -> None:
+        """Bring the session's state in line with what has become of its work, if it had any, and tell the client."""
         interruption = self._interruption
-        success_response = None
+        response = None
         if interruption.outcome is TransactionOutcome.COMMITTED:
-            success_response = self._apply_commit()
+            response = self._apply_commit()
         else:
             self._record_loss()
         self._exchange.state.on_connection_lost()
-        is_hidden = success_response is not None
+        is_hidden = response is not None
         error = find_fatal_error(self._exchange, self._links, interruption, is_hidden=is_hidden)
         is_ending = interruption.is_truncated or error is not None
         if interruption.has_lost_work and not (is_hidden or is_ending):
-            return self._fail_lost_batches()
-        return LossReport(interruption, success_response or b"", error)
+            response = self._fail_lost_batches()
+        self._end()
+        if response:
+            self._session.client.write(response)
+        if interruption.is_truncated:
+            log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
+            self._session.on_client_lost()
+            self._session.client.abort()
+        elif error is not None and interruption.was_idle_in_transaction:
+            # libpq treats an error that it reads together with the previous response as a notice. The client's COMMIT
+            # would then fail without an SQLSTATE, as if its outcome were unknown.
+            self._session.end_at_next_message(error)
+        elif error is not None:
+            self._session.terminate(error)
+        self._session.resume_input()
 
     def _apply_commit(self) -> bytes | None:
         """Record the commit, and return the response that the server would have sent, if that is known."""
@@ -252,17 +360,19 @@ class LossRecovery:
             idle_in_transaction=interruption.was_idle_in_transaction,
         )
 
-    def _fail_lost_batches(self) -> LossReport:
-        """Answer the lost batches with errors, and leave the session as PostgreSQL would after those."""
+    def _fail_lost_batches(self) -> bytes:
+        """Return the errors that answer the lost batches, and leave the session as PostgreSQL would after those."""
         interruption = self._interruption
         loss = interruption.loss
-        open_batch = None
         if loss.awaits_sync:
             report = build_loss_error(loss, interruption.reason, interruption.outcome)
-            open_batch = RejectedBatch(report, loss.status, interruption.texts, interruption.portals)
+            self._session.discard_batch(RejectedBatch(report, loss.status, interruption.texts, interruption.portals))
         if any(response.state is ResponseState.PARSE and response.name == b"" for response in interruption.pending):
             self._exchange.state.remove_prepared(b"")  # a later Bind must not run the previous text
         self._links.replace_prepared(self._exchange.state.prepared, self._exchange.state.shapes)
         self._exchange.attempt.end()
-        errors = build_loss_response(loss, interruption.reason, interruption.outcome)
-        return LossReport(interruption, errors, is_survivable_error=True, open_batch=open_batch)
+        if interruption.was_idle_in_transaction:
+            self.unreported_reason = interruption.reason
+        elif loss.responses:  # otherwise an earlier loss may still be unreported
+            self.unreported_reason = None
+        return build_loss_response(loss, interruption.reason, interruption.outcome)

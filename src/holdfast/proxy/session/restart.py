@@ -1,90 +1,25 @@
-"""The facts about a session's work, from which `resend_rules` decides whether it is sent again."""
+"""The ways to send a session's work again, where `resend_rules` allows it."""
 
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
-from holdfast.core.sql.commit_settings import SKIPS_WAIT
-from holdfast.core.sql.readonly import is_read_only
-from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
 from holdfast.proxy.errors import build_outcome_unknown_error
-from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
-from holdfast.proxy.protocol.commit_tracking import StatementKind, Writes, classify_statement, has_parameters
-from holdfast.proxy.protocol.connection_loss import (
-    ADMIN_SHUTDOWN,
-    ConnectionLoss,
-    classify_connection_loss,
-    is_rolled_back_by_termination,
-)
-from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.fast_batch import iter_messages
-from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_executed
-from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, plan_replay
-from holdfast.proxy.protocol.requests import Portals
-from holdfast.proxy.protocol.resend_rules import REPEATABLE, Action, Cause, Fact, decide
-from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES, PendingResponse
-from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck, RunningWork
-from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
-from holdfast.proxy.session.confirmation import describe_interrupted_commit
+from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
+from holdfast.proxy.session.attempt import EarlierLoss, PendingCheck
 from holdfast.proxy.session.decisions import Restart
 from holdfast.proxy.session.delivery import Delivery, Withholding
 from holdfast.proxy.session.exchange import Exchange
-from holdfast.proxy.session.listen import list_fatal_pins
+from holdfast.proxy.session.interruption import Interruption
 from holdfast.proxy.session.server_links import ServerLinks
-from holdfast.proxy.session.survivable_errors import has_survivable_errors
+from holdfast.proxy.session.work_facts import describe_batch, describe_session
 
 EMPTY_TRANSACTION: Final = Restart((b"BEGIN READ ONLY",))
 """The substitute for a transaction that has only read, and that can only end."""
-
-
-def list_batch_statements(exchange: Exchange) -> list[bytes] | None:
-    """Return the texts that the recorded messages execute, or None unless they are exactly one batch."""
-    sent = exchange.attempt.sent or b""
-    kinds = [kind for kind, _, _ in iter_messages(sent) if kind != m.FLUSH]
-    is_extended = kinds[-1:] == [m.SYNC] and EXTENDED_MESSAGES.issuperset(kinds[:-1])
-    if kinds == [m.QUERY] or (is_extended and kinds.count(m.BIND) == kinds.count(m.EXECUTE)):
-        return list(list_executed(sent, 0, exchange.requests.texts))
-    return None
-
-
-def _describe_session(exchange: Exchange, links: ServerLinks) -> Fact:
-    facts = Fact.NONE
-    if not exchange.state.pins:
-        facts |= Fact.RESTORABLE
-    if exchange.queue.is_between_statements:
-        facts |= Fact.BETWEEN_STATEMENTS
-    if links.current.routed is not None:
-        facts |= Fact.ROUTED
-    return facts
-
-
-def _describe_batch(exchange: Exchange, links: ServerLinks) -> Fact:
-    if exchange.attempt.sent is None:
-        return Fact.NONE
-    if links.current.routed is not None and links.current.routed.text:
-        # The router has seen all of it, even if it is partly sent.
-        return Fact.UNANSWERED | Fact.SINGLE_READ | Fact.OUTSIDE_BLOCK
-    texts = list_batch_statements(exchange)
-    if texts is None:
-        return Fact.NONE
-    facts = Fact.UNANSWERED
-    if exchange.queue.status == m.IDLE:
-        if len(texts) > 1 and is_lone_begin(texts[0]):  # some drivers send BEGIN with the first statement
-            del texts[0]
-        else:
-            facts |= Fact.OUTSIDE_BLOCK
-    # A Query is retried in the extended protocol, where a stray $1 would fail differently.
-    is_invalid = exchange.attempt.sent[0] == m.QUERY and any(map(has_parameters, texts))
-    if len(texts) <= 1 and all(map(is_read_only, texts)) and not is_invalid:
-        facts |= Fact.SINGLE_READ
-    return facts
 
 
 def plan_move(exchange: Exchange, links: ServerLinks, *, ends_next: bool = False) -> Restart | None:
@@ -92,7 +27,7 @@ def plan_move(exchange: Exchange, links: ServerLinks, *, ends_next: bool = False
 
     ``ends_next`` tells whether that statement ends the transaction.
     """
-    facts = _describe_session(exchange, links)
+    facts = describe_session(exchange, links)
     preamble = links.find_preamble()
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
@@ -107,7 +42,7 @@ def plan_move(exchange: Exchange, links: ServerLinks, *, ends_next: bool = False
 
 def plan_fallback(exchange: Exchange, links: ServerLinks, delivery: Delivery) -> Restart | None:
     """Return the way to run on the primary a read that has failed on a standby, or None if it is too late."""
-    action = decide(Cause.STANDBY_FAILED, _describe_session(exchange, links) | _describe_batch(exchange, links))
+    action = decide(Cause.STANDBY_FAILED, describe_session(exchange, links) | describe_batch(exchange, links))
     if action is not Action.RESEND:
         return None
     check = PendingCheck(time.time(), build_outcome_unknown_error("the standby's response could not be used"))
@@ -121,7 +56,7 @@ def plan_fallback(exchange: Exchange, links: ServerLinks, delivery: Delivery) ->
 
 def plan_requeue(exchange: Exchange, links: ServerLinks, *, is_canceled: bool) -> tuple[Action, Restart]:
     """Return the next step for a running statement that exceeds its limit, and the way to send it again."""
-    facts = _describe_session(exchange, links) | _describe_batch(exchange, links)
+    facts = describe_session(exchange, links) | describe_batch(exchange, links)
     preamble = links.find_preamble(is_running=True)
     if preamble is not None:
         facts |= Fact.ONLY_BEGUN
@@ -130,296 +65,12 @@ def plan_requeue(exchange: Exchange, links: ServerLinks, *, is_canceled: bool) -
     return decide(Cause.THROTTLED, facts), Restart(preamble or (), exchange.attempt.sent or b"")
 
 
-@dataclass(slots=True)
-class Interruption:
-    """The loss of a server connection, until its work has been sent again or the client has been told."""
-
-    server: ServerConnection
-    reason: str
-    server_error: m.ErrorReport | None
-    """The fatal error that the server has sent, if any."""
-    loss: ConnectionLoss
-    pending: tuple[PendingResponse, ...]
-    texts: dict[bytes, bytes]
-    """The statements' SQL by name, with that of unanswered Parse messages, which the session forgets for a replay."""
-    portals: Portals
-    batch: bytes
-    was_idle_in_transaction: bool
-    is_truncated: bool
-    """True if the client has received part of a message, so that no error can follow."""
-    is_abort_final: bool
-    """False if the transaction can take effect without a commit record in the WAL."""
-    may_have_state: bool
-    """True if the transaction may have changed session state that only the server could have reported."""
-    lost_at_s: float
-    """Unix time."""
-    running: RunningWork | None = None
-    report_wait_s: float = 0
-    """The time for which the retry of a read waits for a crash report."""
-    commit: InterruptedCommit | None = None
-    cause: Cause = Cause.SERVER_LOST
-    facts: Fact = Fact.NONE
-    outcome: TransactionOutcome = TransactionOutcome.UNKNOWN
-    """The result of `Action.RESOLVE_COMMIT`."""
-    plan: ReplayPlan | IneligibleReason | None = None
-    """None if replay does not apply."""
-    shows_no_write: bool = False
-    """True in a block whose texts and command tags show no sign of a write."""
-    effect: Effect = Effect.UNKNOWN
-    """The most that the transaction can have done, according to the new primary's catalog."""
-
-    @property
-    def has_only_read(self) -> bool:
-        return self.shows_no_write and self.effect is Effect.READS
-
-    @property
-    def has_lost_work(self) -> bool:
-        return bool(self.loss.responses) or self.loss.status != m.IDLE
-
-    @property
-    def next_action(self) -> Action:
-        return decide(self.cause, self.facts)
-
-    @property
-    def ineligible_reason(self) -> IneligibleReason | None:
-        """The reason for which the table has refused a replay; None if there was nothing to replay."""
-        if self.plan is None or self.outcome is TransactionOutcome.COMMITTED:
-            return None
-        if Fact.NOT_COMMITTED not in self.facts:
-            return IneligibleReason.OUTCOME_UNKNOWN
-        if Fact.SYNCHRONOUS not in self.facts:
-            return IneligibleReason.DURABILITY
-        if isinstance(self.plan, IneligibleReason):
-            return self.plan
-        if Fact.UNSUSPECTED not in self.facts:
-            return IneligibleReason.SUSPECTED
-        if Fact.NEW_PRIMARY not in self.facts:
-            return IneligibleReason.NO_FAILOVER
-        return IneligibleReason.LOCK if self.effect is Effect.LOCKS else IneligibleReason.CATALOG
-
-    def build_restart(self) -> Restart:
-        """Return the way to carry out `Action.RESEND` or `Action.RESEND_READ_ONLY`."""
-        check = PendingCheck(self.lost_at_s, build_outcome_unknown_error(self.reason))
-        if self.cause is Cause.STANDBY_FAILED:
-            return Restart(batch=self.batch, check=check)
-        may_have_written = self.next_action is Action.RESEND_READ_ONLY
-        loss = EarlierLoss(self.server.target.node, self.lost_at_s, self.reason, may_have_written)
-        check = check._replace(running=self.running, delay_s=self.report_wait_s)
-        return Restart(batch=self.batch, earlier_loss=loss, check=check)
-
-    def cancel(self) -> None:
-        """Record a cancel request. The outcome is still resolved, but nothing is sent again."""
-        self.facts &= ~(Fact.UNANSWERED | Fact.RECORDED)
-        if self.plan is not None:
-            self.plan = IneligibleReason.CANCELED
-
-    async def probe_server(self, links: ServerLinks) -> None:
-        """Carry out `Action.PROBE_SERVER`."""
-        if not await self._is_server_running(links):
-            self.facts |= Fact.ACCIDENTAL
-        self.facts &= ~Fact.MAY_PROBE
-
-    async def resolve_commit(self, links: ServerLinks) -> None:
-        """Carry out `Action.RESOLVE_COMMIT`."""
-        assert self.loss.token is not None
-        endpoint = links.endpoint
-        timeout_ms = endpoint.settings.timeouts.hold_timeout_ms
-        outcome = await endpoint.commit_tracker.resolve_outcome(self.loss.token, timeout_ms)
-        self.facts &= ~Fact.MAY_RESOLVE
-        if outcome is TransactionOutcome.COMMITTED:
-            self.outcome = outcome
-        elif outcome is TransactionOutcome.ABORTED and self.is_abort_final:
-            self.outcome = outcome
-            self.facts |= Fact.NOT_COMMITTED
-
-    async def await_primary(self, links: ServerLinks) -> ServerConnection | None:
-        """Carry out `Action.AWAIT_PRIMARY`, and return a connection to the primary of another epoch, if there is one.
-
-        Raises `HoldFailedError`, `ServerRefusedError` or `ServerUnavailableError`.
-        """
-        self.facts &= ~Fact.MAY_AWAIT
-        if await self._is_server_running(links):
-            return None
-        lost_target = self.server.target
-        while (server := await links.endpoint.acquire(links)).target.epoch == lost_target.epoch:
-            server.close()
-            if server.connected_at_s > self.lost_at_s:  # an older, pooled connection may be about to fail as well
-                return None
-        self.facts |= Fact.NEW_PRIMARY
-        if links.endpoint.routing.may_have_lost_commits(lost_target, server.target):
-            self.facts &= ~Fact.SYNCHRONOUS
-        elif isinstance(self.plan, ReplayPlan):
-            self.effect = await links.endpoint.replays.effects.rate(server, self.plan.code, self.lost_at_s)
-        self.facts &= ~REPEATABLE
-        self.facts |= describe_repetition(links, self.running, self.effect, permitted=Effect.WRITES)
-        if self.has_only_read:
-            self.facts |= Fact.NOT_COMMITTED
-        return server
-
-    async def _is_server_running(self, links: ServerLinks) -> bool:
-        """Try a login. The server's error does not tell: a shutdown and pg_terminate_backend() both send 57P01."""
-        endpoint = links.endpoint
-        probe: ServerConnection | None
-        try:
-            if Fact.ROUTED in self.facts:
-                probe = await endpoint.replicas.connect(self.server.target, links.login.parameters)
-            else:
-                probe = await endpoint.connect(self.server.target, links)
-        except ServerRefusedError:
-            return True
-        except ServerUnavailableError:
-            return False
-        if probe is not None:
-            probe.close()
-        return probe is not None
-
-
-def is_declared_safe(links: ServerLinks) -> bool:
-    """Return whether the operator has declared that the session's work may be repeated without a proof."""
-    return links.endpoint.routing.policy.declares_replay_safe(links.login.user, links.login.database)
-
-
-def describe_repetition(links: ServerLinks, running: RunningWork | None, effect: Effect, *, permitted: Effect) -> Fact:
-    """Return the `REPEATABLE` facts of a read or a transaction, just before it is sent to the next server."""
-    facts = Fact.NONE if _is_blamed(links, running) else Fact.UNSUSPECTED
-    if effect <= permitted or is_declared_safe(links):
-        facts |= Fact.CONTAINED
-    return facts
-
-
-def describe_loss(
-    exchange: Exchange,
-    links: ServerLinks,
-    delivery: Delivery,
-    server: ServerConnection,
-    reason: str,
-    server_error: m.ErrorReport | None,
-    *,
-    commit_unconfirmed: bool,
-) -> Interruption:
-    """Collect what is known of the work on ``server``, which is lost but still attached."""
-    queue = exchange.queue
-    routed = links.current.routed
-    loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)
-    is_abort_final = not may_have_untracked_effects(exchange, links)
-    is_terminated = server_error is not None and server_error.sqlstate == ADMIN_SHUTDOWN
-    if exchange.attempt.is_read_only and loss.responses:
-        loss = replace(loss, is_outcome_unknown=True)  # that of the first attempt
-    elif routed is not None or (is_terminated and is_abort_final and is_rolled_back_by_termination(queue)):
-        loss = replace(loss, is_outcome_unknown=False, token=None)
-    interruption = Interruption(
-        server,
-        reason,
-        server_error,
-        loss,
-        pending=tuple(queue.pending()),
-        texts=dict(exchange.requests.texts),
-        portals=dict(exchange.requests.portals),
-        batch=exchange.attempt.sent or b"",
-        was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
-        is_truncated=exchange.replies.inside_frame and not delivery.peek(Withholding.ROUTED_READ),
-        is_abort_final=is_abort_final,
-        may_have_state=bool(links.current.activity.summarize().rate(links.current.catalog.hazards)),
-        lost_at_s=time.time(),
-        commit=describe_interrupted_commit(exchange, server, loss),
-        shows_no_write=queue.status == m.IN_TRANSACTION and queue.writes == Writes.NONE and not commit_unconfirmed,
-    )
-    if interruption.is_truncated:
-        return interruption
-    if interruption.pending:
-        texts = frozenset(response.sql for response in interruption.pending if response.sql)
-        interruption.running = RunningWork(server, texts)
-    # A failover takes longer than a crash report, but a read that needs no primary has its next server at once.
-    needs_primary = server.target.is_primary and links.endpoint.kind is EndpointKind.WRITE
-    if server_error is None and not (server.backend_state.has_quit or needs_primary):
-        interruption.report_wait_s = ProxyTimeouts.crash_report_wait_ms / 1000
-    if routed is not None and routed.is_abandoned:
-        interruption.cause = Cause.STANDBY_FAILED
-    interruption.plan = _plan_replay(exchange, links, server, loss)
-    pending_kinds = {classify_statement(response.sql) for response in interruption.pending if response.sql}
-    is_known = {
-        Fact.COMMITS_READS: interruption.shows_no_write and pending_kinds == {StatementKind.COMMIT},
-        Fact.RESTORABLE: not list_fatal_pins(exchange, links),
-        Fact.UNSUSPECTED: not _may_have_crashed(exchange, links, interruption.running),
-        Fact.ACCIDENTAL: not is_terminated or has_survivable_errors(exchange, links),
-        Fact.MAY_RESOLVE: loss.token is not None,
-        Fact.NOT_COMMITTED: not loss.is_outcome_unknown,
-        Fact.RECORDED: isinstance(interruption.plan, ReplayPlan),
-        Fact.SYNCHRONOUS: _is_synchronous(exchange, links, server),
-    }
-    interruption.facts = _describe_session(exchange, links) | Fact.MAY_PROBE | Fact.MAY_AWAIT
-    for fact in filter(is_known.get, is_known):
-        interruption.facts |= fact
-    if not commit_unconfirmed:  # otherwise the batch has written, whatever its text
-        interruption.facts |= _describe_batch(exchange, links)
-    return interruption
-
-
-def _may_have_crashed(exchange: Exchange, links: ServerLinks, running: RunningWork | None) -> bool:
-    """Return whether the work may be the cause of the loss, and so could crash the next server as well."""
-    if running is None:
-        return False
-    server = running.server
-    earlier = exchange.attempt.earlier_loss
-    # Other connections to the first lost node fail with it, whatever they are sent.
-    if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
-        return True
-    if (time.monotonic() - exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
-        return True
-    return _is_blamed(links, running)
-
-
-def _is_blamed(links: ServerLinks, running: RunningWork | None) -> bool:
-    """Return whether a crash is attributed to the backend or to one of its statements. Reports follow the loss."""
-    if running is None:
-        return False
-    quarantine = links.endpoint.quarantine
-    server = running.server
-    if quarantine.has_crashed(
-        server.target.node, server.process_id, server.connected_at_s, server.backend_state.has_quit
-    ):
-        return True
-    return any(quarantine.is_quarantined(sql, links.login) for sql in running.texts)
-
-
-def _is_synchronous(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> bool:
-    routing = links.endpoint.routing
-    committed = routing.primary_state.committed if routing.primary_state is not None else None
-    if committed is None or committed.quorum.num_sync == 0:
-        return False
-    may_be_async = routing.policy.allows_async_commit or routing.is_policy_unreadable
-    if committed.epoch != server.target.epoch and (may_be_async or server.target.is_remote):
-        return False  # the quorum of the lost epoch is not known
-    return not (exchange.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
-
-
-def _plan_replay(
-    exchange: Exchange, links: ServerLinks, server: ServerConnection, loss: ConnectionLoss
-) -> ReplayPlan | IneligibleReason | None:
-    record = exchange.record
-    queue = exchange.queue
-    if record is None or not server.target.is_primary:
-        return None
-    has_savepoint = any(b"SAVEPOINT\0" in part for part in record.responses)
-    # A session with survivable errors keeps a failed block without a replay.
-    needs_replay = queue.status == m.IN_TRANSACTION or has_savepoint or not has_survivable_errors(exchange, links)
-    can_continue = loss.status != m.IDLE and needs_replay
-    if not (can_continue or any(response.needs_error for response in loss.responses)):
-        return None
-    if not queue.is_between_statements:
-        record.add_response(b"", exchange.sent_s, time.monotonic())
-    if record.discard_reason is not None:
-        return record.discard_reason
-    if exchange.state.pins or not record.requests:
-        return IneligibleReason.SESSION_STATE
-    if may_write_remotely(links):
-        return IneligibleReason.STATEMENT
-    if record.execution_s * 1000 > ProxyTimeouts.max_replay_execution_ms:
-        return IneligibleReason.DURATION
-    prepared, _ = exchange.state.get_previous_prepared()
-    plan = plan_replay(
-        b"".join(record.requests), b"".join(record.responses), prepared, is_committing=loss.token is not None
-    )
-    if isinstance(plan, ReplayPlan) and plan.code.effect is Effect.LOCKS and not is_declared_safe(links):
-        return IneligibleReason.LOCK  # the client must learn at once that its lock is gone
-    return plan
+def plan_retry(interruption: Interruption) -> Restart:
+    """Return the way to carry out `Action.RESEND` or `Action.RESEND_READ_ONLY`."""
+    check = PendingCheck(interruption.lost_at_s, build_outcome_unknown_error(interruption.reason))
+    if interruption.cause is Cause.STANDBY_FAILED:
+        return Restart(batch=interruption.batch, check=check)
+    may_have_written = interruption.next_action is Action.RESEND_READ_ONLY
+    loss = EarlierLoss(interruption.server.target.node, interruption.lost_at_s, interruption.reason, may_have_written)
+    check = check._replace(running=interruption.running, delay_s=interruption.report_wait_s)
+    return Restart(batch=interruption.batch, earlier_loss=loss, check=check)

@@ -42,7 +42,6 @@ from holdfast.proxy.errors import (
     build_outcome_unknown_error,
     build_pinned_session_error,
     build_standby_state_error,
-    build_transaction_lost_error,
     make_fatal,
 )
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
@@ -58,10 +57,9 @@ from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
-from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_transaction
+from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.request import (
     BATCH_ENDING_MESSAGES,
-    EXECUTING_MESSAGES,
     IGNORED_WHEN_IDLE,
     SELF_CONTAINED_MESSAGES,
     WORK_STARTING_MESSAGES,
@@ -90,6 +88,7 @@ from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
+from holdfast.proxy.session.interruption import describe_loss
 from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
 from holdfast.proxy.session.permits import Permits, WorkEnd
 from holdfast.proxy.session.phase import MOVES, READING_PHASES, SERVER_BOUND_PHASES, IllegalMoveError, Phase
@@ -98,8 +97,8 @@ from holdfast.proxy.session.preflight import Preflight, StalledMessage
 from holdfast.proxy.session.promoted_standby import check_request, find_drop_reason
 from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.read_routing import ReadRouter
-from holdfast.proxy.session.recovery import DeferredLoss, LossRecovery, LossReport, RecoveryResult, Replayed
-from holdfast.proxy.session.restart import Interruption, describe_loss, plan_fallback, plan_requeue
+from holdfast.proxy.session.recovery import LossRecovery
+from holdfast.proxy.session.restart import plan_fallback, plan_requeue
 from holdfast.proxy.session.sequence_values import VALUE_LOST_ERROR, SequenceValues
 from holdfast.proxy.session.sequences import choose_discard, discard_sequences
 from holdfast.proxy.session.server_links import DetachReason, ServerLink, ServerLinks
@@ -144,7 +143,7 @@ class Session:
 
     __slots__ = (
         *("_closes_after_save", "_commit_tracking", "_phase_data", "_placement", "_preflight"),
-        *("_recovery", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "client", "delivery"),
+        *("_recovery", "_state_check", "_wait_started_s", "cancel_key", "client", "delivery"),
         *("endpoint", "exchange", "fast_path", "links", "login", "permits", "phase", "process_id"),
         *("provisional_login", "read_router", "rejection", "sequences", "timer"),
     )
@@ -183,7 +182,6 @@ class Session:
         """The login, until it is verified. Meanwhile, the session can only read on standbys, through its router."""
         self._wait_started_s = 0.0
         self._recovery: LossRecovery | None = None  # a replay spans phases, because it takes the place of the client
-        self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
 
     def _move_to(self, phase: Phase, data: object = None) -> None:
         """Enter ``phase`` with the data that `Phase` describes.
@@ -262,13 +260,21 @@ class Session:
         return None if self._recovery is None else self._recovery.replay
 
     @property
+    def _is_recovering(self) -> bool:
+        return self._recovery is not None and self._recovery.is_running
+
+    @property
+    def _unreported_loss(self) -> str | None:
+        return None if self._recovery is None else self._recovery.unreported_reason
+
+    @property
     def _is_reading(self) -> bool:
         has_failed = self._recovery is not None and self._recovery.has_failed
         return self.phase in READING_PHASES and self.inspection is None and not has_failed
 
     def is_unblocked(self) -> bool:
         """Return whether the session only forwards, and keeps no error or response from its client."""
-        has_undelivered = self.rejection or self._unreported_loss or self.inspection or self.delivery.is_unconfirmed
+        has_undelivered = self.rejection or self.inspection or self.delivery.is_unconfirmed
         return self.phase is Phase.TRACKING and self._recovery is None and not has_undelivered
 
     @property
@@ -292,8 +298,8 @@ class Session:
         if queue.is_copying_in:
             return False
         if not self.timer.request:  # only a pipelined request can be in progress
-            return queue.head is not None and self._recovery is None and not all(r.is_hidden for r in queue.pending())
-        return bool(queue.head or self._wait_task or self._recovery or self.inspection)
+            return queue.head is not None and not self._is_recovering and not all(r.is_hidden for r in queue.pending())
+        return bool(queue.head or self._wait_task or self._is_recovering or self.inspection)
 
     @property
     def _routed_read(self) -> RoutedWork | None:
@@ -331,7 +337,7 @@ class Session:
 
     def has_open_transaction(self) -> bool:
         """Return whether the session may hold locks on the primary, or may yet commit."""
-        if self._recovery is not None:
+        if self._is_recovering:
             return not self.is_closed
         if self.server is None or self.link.routed is not None:
             # The substitute for a lost transaction can only end, and its client may stay idle for hours.
@@ -470,10 +476,9 @@ class Session:
         if self.phase not in (Phase.TRACKING, Phase.WAITING) or self.inspection is not None:
             return None
         is_retrying = self.exchange.attempt.earlier_loss or self.exchange.attempt.pending_check
-        is_recovering = self._recovery or is_retrying or self._unreported_loss
         is_unfinished = self.link.routed or self.rejection
         is_partial = self.exchange.parser.inside_frame or not self.exchange.replies.is_between_messages
-        if is_recovering or is_unfinished or is_partial or self.links.is_client_backlogged:
+        if self._recovery or is_retrying or is_unfinished or is_partial or self.links.is_client_backlogged:
             return None
         if not self.exchange.queue.is_idle or self._may_pass_hold() or not self._close_idle_server():
             return None
@@ -723,7 +728,7 @@ class Session:
 
     def _run_stages(self, request: Request, outgoing: list[bytes]) -> Decision:
         queue = self.exchange.queue
-        if not (self.timer.request or self._recovery or queue.head):
+        if not (self.timer.request or self._is_recovering or queue.head):
             self.timer.request = request.with_following
         if self.rejection is not None:
             return Reject(self.rejection)
@@ -755,16 +760,16 @@ class Session:
             case Restart():
                 self.exchange.parser.push_back(message)
                 self._detach(DetachReason.RELEASED)
-                self._resend(decision)
+                self.resend(decision)
 
     # Hold
 
     def _hold(self, request: Request) -> Decision:
         """Stop a statement whose transaction has been lost, or that must wait for a command's hold or for the agent."""
-        if self._unreported_loss is not None:
+        if self._recovery is not None and (reason := self._recovery.unreported_reason) is not None:
             if self.server is None and self.is_held and not self.endpoint.databases.holds.is_draining:
                 return Wait(self._wait_released)  # the command has not waited for it, and its batch may go on to write
-            return self._report_lost_transaction(request, self._unreported_loss)
+            return self._recovery.report_lost_transaction(request, reason)
         if self._replay is not None:
             return None
         if not self.is_held:
@@ -780,22 +785,6 @@ class Session:
         self.links.on_hold_started()
         await self.endpoint.databases.holds.wait_released(self.login)
 
-    def _report_lost_transaction(self, request: Request, reason: str) -> Decision:
-        """Report the loss of an idle transaction, unless the message is part of a ROLLBACK.
-
-        The loss stays unreported until the ROLLBACK runs, because the client may only prepare it, and a COMMIT would
-        then roll back without an error. A COMMIT may end the substitute for a block that has only read.
-        """
-        sql = request.sql
-        if request.kind == m.DESCRIBE:
-            sql = self.exchange.requests.get_described_sql(request.buffer, request.start)
-        is_end = ends_lost_transaction(sql or b"", may_commit=self.exchange.queue.status == m.IN_TRANSACTION)
-        if not (is_end or request.kind == m.CLOSE or self.exchange.queue.is_skipping):
-            return Reject(build_transaction_lost_error(reason))
-        if request.kind in EXECUTING_MESSAGES:
-            self._unreported_loss = None
-        return None
-
     def _try_roll_back(self, request: Request) -> bool:
         """Answer the usual end of a failed block that no server has, instead of waiting for a connection."""
         if self.exchange.queue.status != m.IN_FAILED_TRANSACTION or request.kind != m.QUERY:
@@ -803,7 +792,8 @@ class Session:
         command = request.message[HEADER_BYTES:-1].strip(b"; \n").lower()
         if command != b"rollback" and (command != b"commit" or self._unreported_loss):
             return False
-        self._unreported_loss = None
+        if self._recovery is not None:
+            self._recovery.mark_reported()
         self.exchange.state.remove_prepared(b"")  # as by any simple Query
         self._abort_transaction(m.IDLE)
         self._deliver(_ROLLBACK_RESPONSE)
@@ -989,7 +979,7 @@ class Session:
             result = await wait.until()
         except ServerRefusedError as error:
             self._end_wait()
-            self.terminate(make_fatal(self._adjust_for_retry(error.report)))
+            self.terminate(make_fatal(self.exchange.attempt.adjust_error(error.report)))
         else:
             self._resume_after_wait(result)
 
@@ -1078,9 +1068,10 @@ class Session:
                 self.exchange.record.discard(IneligibleReason.CANCELED)
             return Stall(build_hidden_failure(report))
         is_awaited_error = self._unreported_loss is not None
-        self._unreported_loss = None  # any error tells the client that its transaction has failed
+        if self._recovery is not None:
+            self._recovery.mark_reported()  # any error tells the client that its transaction has failed
         response = self._find_fallback(report, request)
-        report = self._adjust_for_retry(report)
+        report = self.exchange.attempt.adjust_error(report)
         is_survivable = (
             report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self.exchange, self.links)
         )
@@ -1104,15 +1095,12 @@ class Session:
         if request.kind in SELF_CONTAINED_MESSAGES:
             self._end_rejected_batch(batch)
         elif not self.is_closed:  # leaving a standby can end the session
-            self._move_to(Phase.DISCARDING, batch)
+            self.discard_batch(batch)
         return None
 
-    def _adjust_for_retry(self, report: m.ErrorReport) -> m.ErrorReport:
-        """Replace an error that claims that nothing was executed, if an earlier attempt may have written."""
-        earlier = self.exchange.attempt.earlier_loss
-        if earlier is None or not earlier.may_have_written:
-            return report
-        return build_outcome_unknown_error(earlier.reason)
+    def discard_batch(self, batch: RejectedBatch) -> None:
+        """Discard the client's messages up to the Sync of a batch that has failed."""
+        self._move_to(Phase.DISCARDING, batch)
 
     def _discard(self, batch: RejectedBatch, request: Request) -> None:
         if request.kind != m.SYNC:
@@ -1350,7 +1338,7 @@ class Session:
             if isinstance(confirmed, Restart):
                 self._record_standby_failure(read)
                 self._detach(DetachReason.RELEASED)
-                self._resend(confirmed)
+                self.resend(confirmed)
                 return
             output = confirmed
         elif self.exchange.attempt.is_read_only:
@@ -1588,7 +1576,7 @@ class Session:
 
     # Restart
 
-    def _resend(self, restart: Restart) -> None:
+    def resend(self, restart: Restart) -> None:
         """Repeat work on the next connection, through all stages. The session has left the previous one."""
         self.exchange.attempt.restart(restart.preamble, restart.earlier_loss)
         if restart.preamble:
@@ -1638,7 +1626,7 @@ class Session:
             self._detach(DetachReason.ABANDONED)
             self.link.activity.clear()
             self.rejection = DEADLOCK_ERROR if must_fail else None
-            self._resend(restart)
+            self.resend(restart)
             return
         server.pause_reading(self.links.is_client_backlogged)
         self.process_server_data(self.delivery.take(Withholding.CANCELLATION))
@@ -1700,7 +1688,9 @@ class Session:
         self.exchange.clear_record()
         if self.phase is Phase.DISCARDING:
             interruption.cancel()
-        self._recovery = LossRecovery(self, self.exchange, self.links, self.permits, interruption)
+        self._recovery = LossRecovery(
+            self, self.exchange, self.links, self.permits, interruption, self._unreported_loss
+        )
         self._recovery.advance()
 
     def wait_for_facts(self, recovery: LossRecovery) -> None:
@@ -1712,53 +1702,11 @@ class Session:
         self._end_wait()
         recovery.advance()
 
-    def end_recovery(self, result: RecoveryResult) -> None:
-        """Give the session back to its client."""
+    def forget_recovery(self) -> None:
         self._recovery = None
-        if self.is_closed:
-            return
-        match result:
-            case Restart():
-                self._resend(result)
-            case Replayed():
-                self.exchange.parser.append(result.unsent)
-                asyncio.get_running_loop().call_soon(self._resume)  # a response may be half processed
-            case DeferredLoss():
-                self._unreported_loss = result.reason
-                if result.substitute is None:
-                    self._resume()
-                else:
-                    self._resend(result.substitute)
-            case LossReport():
-                self._report_loss(result)
-                self._resume()
 
-    def _report_loss(self, report: LossReport) -> None:
-        interruption = report.interruption
-        self._deliver(report.response)
-        if interruption.is_truncated:
-            log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
-            self.on_client_lost()
-            self.client.abort()
-        elif report.fatal_error is not None:
-            self._end_after_loss(interruption, report.fatal_error)
-        elif report.is_survivable_error:
-            if interruption.was_idle_in_transaction:
-                self._unreported_loss = interruption.reason
-            elif interruption.loss.responses:  # otherwise an earlier loss may still be unreported
-                self._unreported_loss = None
-            if report.open_batch is not None:
-                self._move_to(Phase.DISCARDING, report.open_batch)
-
-    def _end_after_loss(self, interruption: Interruption, error: m.ErrorReport) -> None:
-        """End the session. Between two statements of a transaction, first give the client time to send the next.
-
-        libpq treats an error that it reads together with the previous response as a notice. The client's COMMIT would
-        then fail without an SQLSTATE, as if its outcome were unknown.
-        """
-        if not interruption.was_idle_in_transaction:
-            self.terminate(error)
-            return
+    def end_at_next_message(self, error: m.ErrorReport) -> None:
+        """End the session with ``error``, but first give the client time to send a statement that it answers."""
         self._move_to(Phase.ENDING, error)
         asyncio.get_running_loop().call_later(FINAL_ERROR_DELAY_S, self._send_final_error)
 

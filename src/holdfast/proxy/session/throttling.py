@@ -34,8 +34,9 @@ from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.permits import Permits, WorkEnd
 from holdfast.proxy.session.phase import Phase
-from holdfast.proxy.session.restart import is_declared_safe, list_batch_statements, plan_move, plan_requeue
+from holdfast.proxy.session.restart import plan_move, plan_requeue
 from holdfast.proxy.session.server_links import ServerLinks
+from holdfast.proxy.session.work_facts import is_declared_safe, list_batch_statements
 
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
 _WITHHELD_BYTES_MAX: Final = 32 << 20

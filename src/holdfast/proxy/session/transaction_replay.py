@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from holdfast.core.config.timeouts import ProxyTimeouts
@@ -23,7 +23,7 @@ from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, n
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
 from holdfast.proxy.session.exchange import Exchange
-from holdfast.proxy.session.restart import Interruption
+from holdfast.proxy.session.interruption import Interruption
 from holdfast.proxy.session.server_links import ServerLinks
 
 
@@ -42,14 +42,14 @@ class TransactionReplay:
         exchange: Exchange,
         links: ServerLinks,
         interruption: Interruption,
-        held_input: bytes,
+        await_primary: Callable[[], Awaitable[ServerConnection | None]],
         on_end: Callable[[TransactionReplay], None],
     ) -> None:
         plan = interruption.plan
         assert isinstance(plan, ReplayPlan)
         self.interruption = interruption
         self.plan = plan
-        self.held_input = held_input
+        self.held_input = exchange.parser.take()
         """The client's input that the lost server never received."""
         self.unsent = plan.unanswered + plan.remainder
         """Recorded requests that the session has not been given again."""
@@ -58,6 +58,7 @@ class TransactionReplay:
         self._session = session
         self._exchange = exchange
         self._links = links
+        self._await_primary = await_primary
         self._on_end = on_end
         self._expected = deque(response for exchange in plan.exchanges for response in exchange.responses)
         self._expected_notices = deque(plan.notices)
@@ -127,7 +128,7 @@ class TransactionReplay:
         self._succeed()
 
     async def _replay_on_next_primary(self, plan: ReplayPlan) -> None:
-        server = await self.interruption.await_primary(self._links)
+        server = await self._await_primary()
         if self.interruption.next_action is not Action.REPLAY:
             if server is not None:
                 server.close()
