@@ -23,6 +23,7 @@ OWNED_BY_MODULE = {
     "confirmation.py": {"delivery"},
     "injected_messages.py": {"response"},
     "interruption.py": {"interruption"},
+    "planned_move.py": {"_exchange"},
     "preflight.py": {"response"},
     "read_routing.py": {"replica", "_database"},
     "recovery.py": {"interruption", "replays"},

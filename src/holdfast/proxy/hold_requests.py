@@ -144,7 +144,7 @@ class HoldExecutor:
             return None
         backends: dict[int, tuple[str, ...]] = dict.fromkeys(open_backends.get(address, {}).values(), ())
         for session in list(self._sessions):
-            session.end_idle_batch()  # the server shows it as a running transaction
+            session.move.end_idle_batch()  # the server shows it as a running transaction
             if session.server is not None and session.server.target.node == node:
                 backends[session.server.process_id] = tuple(list_fatal_pins(session.exchange, session.links))
         return backends
@@ -161,9 +161,9 @@ class HoldExecutor:
 
 def _is_unfinished(session: Session, request: HoldRequest) -> bool:
     if request.epoch is not None:  # the primary is about to stop
-        return not session.prepare_move()
+        return not session.move.prepare()
     if request.database is None:  # not a migration, which may change a result between its Describe and its Bind
-        session.end_idle_batch()
+        session.move.end_idle_batch()
     return session.has_open_transaction()
 
 

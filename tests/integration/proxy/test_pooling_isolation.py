@@ -333,7 +333,7 @@ async def test_user_at_connection_limit_does_not_block_other_users(pooled: Poole
         await reader.readuntil(m.ready_for_query(m.IDLE))
     pooled.server.query("alter role other connection limit 0")
     try:
-        assert all(proxy_session.release_idle_server() for proxy_session in proxy._sessions.values())
+        assert all(proxy_session.move.release_idle_server() for proxy_session in proxy._sessions.values())
         proxy.endpoints[EndpointKind.WRITE].pools.close()
         await until(lambda: not any(pool["open"] for pool in pooled.pools()))
         for _, writer in clients:

@@ -102,7 +102,7 @@ async def test_batch_with_a_portal_or_a_result_is_work_in_progress(trio: ThreeNo
     await exchange(await trio.connect(), bind + FLUSH, 2)
     await exchange(await trio.connect(), UNNAMED + execute("", "1") + m.message(m.CLOSE, b"P\0") + FLUSH, 5)
     for session in trio.proxy._sessions.values():
-        assert not session.prepare_move()
+        assert not session.move.prepare()
         assert session.exchange.queue.in_batch
 
 
@@ -196,7 +196,7 @@ async def test_exception_handler_cannot_hide_a_lost_value(trio: ThreeNodeCluster
         for statement in (write, parse("", write) + execute("") + SYNC, "execute add", f"do $$ {handled} $$"):
             client = await trio.connect()
             await client.send(f"prepare add as {write}", INSERT)
-            await until(lambda: all(session.prepare_move() for session in trio.proxy._sessions.values()))
+            await until(lambda: all(session.move.prepare() for session in trio.proxy._sessions.values()))
             assert not sqlstates(await client.send(statement, "truncate lines"))  # it has not moved yet
             await trio.replace_connections()
             assert values(await client.send("select count(*) from lines")) == ["0"]
@@ -232,10 +232,12 @@ async def test_held_session_has_time_to_ask(trio: ThreeNodeCluster, monkeypatch:
     assert session.has_open_transaction()
     assert values(await client.send("insert into orders values (-lastval()) returning id")) == ["-2"]
     held = asyncio.create_task(client.send(INSERT))
-    await until(session.prepare_move)
+    await until(session.move.prepare)
     assert not held.done()
+    assert session._move is not None
     await trio.cluster.dcs.revoke_lease(lease)
     assert not sqlstates(await held)
+    assert session._move is None
 
 
 @with_session_pooling
@@ -268,7 +270,7 @@ async def test_wait_for_a_standby_ends_while_the_values_are_saved(
     response = asyncio.create_task(send_until_routed())
     await until(lambda: any(prepared))
     session.server.pause_reading(True)
-    assert not session.prepare_move()
+    assert not session.move.prepare()
     may_continue.set()
     await until(lambda: session.inspection is not None)
     assert session.link.routed is None
@@ -292,7 +294,7 @@ async def test_cancel_request_ends_a_wait_while_the_values_are_saved(trio: Three
         await _wait_for_answers(hold)
         response = asyncio.create_task(client.send("select 1"))
         await until(lambda: session.phase is Phase.WAITING)
-        assert not session.prepare_move()
+        assert not session.move.prepare()
         session.cancel()
         await until(response.done)
     assert sqlstates(await response) == ["57014"]
@@ -307,7 +309,7 @@ async def test_read_on_a_standby_does_not_delay_a_move(trio: ThreeNodeCluster) -
     while not has_run_on_fast_path:  # that needs a standby connection and a current catalog
         session.on_client_data(m.query("select 1"))
         has_run_on_fast_path = session.link.routed is not None and session.fast_path.has_batch
-        assert not has_run_on_fast_path or session.prepare_move()
+        assert not has_run_on_fast_path or session.move.prepare()
         assert await exchange(client, b"", 4) == [b"T", b"D", b"C", b"Z"]
 
 

@@ -106,10 +106,10 @@ async def test_result_is_cached_also_if_the_read_had_to_wait_for_a_connection(ha
     assert harness.cluster.proxy is not None
     async with await harness.connect() as connection:
         (session,) = harness.cluster.proxy._sessions.values()
-        await until(session.release_idle_server)
+        await until(session.move.release_idle_server)
         with pytest.raises(psycopg.errors.DivisionByZero):
             await fetch(connection, failing)
-        await until(session.release_idle_server)
+        await until(session.move.release_idle_server)
         assert await fetch(connection, READ) == 10
         await harness.start_switchover()
         assert await fetch(connection, READ) == 10

@@ -92,7 +92,9 @@ class ThreeNodeCluster:
 
     async def replace_connections(self) -> None:
         """Close all server connections, as a switchover does."""
-        await until(lambda: all(proxy_session.release_idle_server() for proxy_session in self.proxy._sessions.values()))
+        await until(
+            lambda: all(proxy_session.move.release_idle_server() for proxy_session in self.proxy._sessions.values())
+        )
         for endpoint in self.proxy.endpoints.values():
             endpoint.pools.close()
 

@@ -36,7 +36,7 @@ async def test_resume_wakes_the_clients_that_pause_holds(proxy: Mock, name: str 
 @in_simulated_time
 async def test_pause_waits_for_running_transactions(proxy: Mock) -> None:
     release = Mock(return_value=False)
-    proxy.sessions[1] = Mock(release_idle_server=release, server=Mock(database="shop", is_outdated=False))
+    proxy.sessions[1] = Mock(move=Mock(release_idle_server=release), server=Mock(database="shop", is_outdated=False))
     commands = AdminCommands(proxy)
     async with running(commands.run()):
         pause = asyncio.create_task(commands.pause(None))

@@ -61,7 +61,7 @@ class AdminCommands:
         busy = 0
         for session in list(proxy.sessions.values()):
             if session.server is not None and matches(session.server):
-                busy += not session.release_idle_server()
+                busy += not session.move.release_idle_server()
         for endpoint in proxy.endpoints:
             busy += sum(map(matches, endpoint.orphans.list_servers()))
             for pool in endpoint.pools:

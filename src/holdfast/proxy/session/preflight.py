@@ -100,8 +100,8 @@ class Preflight:
             )
         return b""
 
-    def record_sql_shapes(self) -> StalledMessage | None:
-        """Describe statements made by PREPARE, if necessary, and return the stall for that.
+    def record_sql_shapes(self) -> bool:
+        """Describe statements made by PREPARE, if necessary, and return whether the input must stall for that.
 
         The session must be idle, so that an error aborts nothing.
         """
@@ -113,9 +113,9 @@ class Preflight:
                 (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
             ]
         if not injected or self._links.server is None:
-            return None
+            return False
         self._links.server.write(register_injected(self._exchange.queue, injected))
-        return StalledMessage(b"", was_in_batch=False)
+        return True
 
     def verify_shape(
         self, message: bytes, backend_state: BackendState, buffer: bytes, end: int

@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import itertools
 import re
-import time
 from typing import Final
 
-from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.session_effects import mentions_execute
@@ -63,7 +61,6 @@ class SequenceValues:
     __slots__ = (
         "_backend",
         "_exchange",
-        "_grace_until_s",
         "_has_lost",
         "_links",
         "_permits",
@@ -79,7 +76,6 @@ class SequenceValues:
         self._has_lost = False  # an earlier backend had values, or may have had
         self._backend: BackendState | None = None
         self._saved_after_ms: float | None = None  # the start of the last statement that `_saved` covers
-        self._grace_until_s: float | None = None
 
     @property
     def has_unsaved(self) -> bool:
@@ -128,28 +124,6 @@ class SequenceValues:
         limit = _SEQUENCES_MAX_IF_READ if self._links.current.catalog.reads_sequences else _SEQUENCES_MAX
         self._saved = yield from fetch_sequences(self._saved, limit)
         self._saved_after_ms = self._permits.usage.began_ms
-
-    def is_in_grace_period(self) -> bool:
-        """Return whether a held session may still ask its backend. The first call in a hold begins the period."""
-        if self._grace_until_s is None:
-            may_ask = (
-                self.has_unsaved and self._links.current.catalog.reads_sequences and self._links.server is not None
-            )
-            self._grace_until_s = time.monotonic() + ProxyTimeouts.sequence_grace_ms / 1000 if may_ask else 0.0
-        return time.monotonic() < self._grace_until_s
-
-    def passes_hold(self, request: Request) -> bool:
-        """Return whether a new transaction is exempt from a hold. If it is not, the grace period ends."""
-        sql = request.sql or b""
-        # PDO deallocates the INSERT before it asks.
-        is_cleanup = request.kind == m.CLOSE or sql.startswith(b"DEALLOCATE ")
-        if self.is_in_grace_period() and (is_cleanup or has_sequence_call(sql)):
-            return True
-        self._grace_until_s = 0.0
-        return False
-
-    def on_hold_released(self) -> None:
-        self._grace_until_s = None
 
     def translate(self, request: Request) -> bytes:
         """Return the message as the dedicated backend must receive it, after any messages of the proxy."""

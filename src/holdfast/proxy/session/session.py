@@ -49,7 +49,6 @@ from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import (
     build_extended_query,
-    build_hidden_sync,
     build_read_only_messages,
 )
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
@@ -89,10 +88,11 @@ from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
 from holdfast.proxy.session.interruption import describe_loss
-from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
+from holdfast.proxy.session.listen import RESTORED_NOTICE
 from holdfast.proxy.session.permits import Permits, WorkEnd
 from holdfast.proxy.session.phase import MOVES, READING_PHASES, SERVER_BOUND_PHASES, IllegalMoveError, Phase
 from holdfast.proxy.session.placement import Placement
+from holdfast.proxy.session.planned_move import PlannedMove
 from holdfast.proxy.session.preflight import Preflight, StalledMessage
 from holdfast.proxy.session.promoted_standby import check_request, find_drop_reason
 from holdfast.proxy.session.read_retry import acquire_for_retry
@@ -119,7 +119,6 @@ _T = TypeVar("_T")
 _WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
 """A larger response from a standby is streamed, after which the primary can no longer answer instead."""
 _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
-_FAILED_BATCH_ERROR: Final = m.error("57P01", "the server connection was closed after an error in this batch")
 _PREPARING_STATES: Final = frozenset((ResponseState.PARSE, ResponseState.DESCRIBE, ResponseState.CLOSE))
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
 
@@ -142,7 +141,7 @@ class Session:
     """An authenticated client's session, which outlives its server connections. It has slots, to keep it small."""
 
     __slots__ = (
-        *("_closes_after_save", "_commit_tracking", "_phase_data", "_placement", "_preflight"),
+        *("_commit_tracking", "_move", "_phase_data", "_placement", "_preflight"),
         *("_recovery", "_state_check", "_wait_started_s", "cancel_key", "client", "delivery"),
         *("endpoint", "exchange", "fast_path", "links", "login", "permits", "phase", "process_id"),
         *("provisional_login", "read_router", "rejection", "sequences", "timer"),
@@ -174,7 +173,7 @@ class Session:
         self.read_router: ReadRouter | None = None
         self._state_check = StateCheck(self.exchange, self.links, self.delivery)
         self.sequences = SequenceValues(self.exchange, self.links, self.permits)
-        self._closes_after_save = False
+        self._move: PlannedMove | None = None
         self._preflight = Preflight(self.exchange, self.links)
         self._placement = Placement(self.exchange, self.links) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
@@ -199,14 +198,14 @@ class Session:
     def _attach(self, server: ServerConnection, routed: RoutedWork | None = None) -> None:
         """Continue on ``server``, which has the session's state. The present connection, if any, is detached."""
         if self.server is not None:
-            self._detach(DetachReason.REPLACED if routed is None else DetachReason.RELEASED)
+            self.detach(DetachReason.REPLACED if routed is None else DetachReason.RELEASED)
         self._end_server_bound_phase()
         for name, value in self.links.attach(server, routed, self, self.fast_path).items():
             self.client.write(m.parameter_status(name, value))
 
-    def _detach(self, reason: DetachReason, status: int | None = None) -> None:
+    def detach(self, reason: DetachReason, status: int | None = None) -> None:
         self._end_server_bound_phase()
-        self._forget_exchange()
+        self.forget_exchange()
         self.links.detach(reason, status)
 
     def _end_server_bound_phase(self) -> None:
@@ -244,6 +243,16 @@ class Session:
     def _admission_control(self) -> SessionAdmission:
         """It has no state, so an idle session need not keep it."""
         return SessionAdmission(self.exchange, self.links, self.permits)
+
+    @property
+    def move(self) -> PlannedMove:
+        """The steps before a planned loss of the server. Outside a hold, only `close_unused_server` keeps state."""
+        move = self._move or PlannedMove(
+            self, self.exchange, self.links, self.permits, self.sequences, self._state_check
+        )
+        if self.is_held:
+            self._move = move
+        return move
 
     @property
     def _wait_task(self) -> asyncio.Task[None] | None:
@@ -346,7 +355,7 @@ class Session:
         return not self.exchange.queue.is_idle or self.inspection is not None or self._may_pass_hold()
 
     def _may_pass_hold(self) -> bool:
-        return self.is_held and self.sequences.is_in_grace_period()
+        return self.is_held and self.move.is_in_grace_period()
 
     @property
     def has_only_prepared(self) -> bool:
@@ -450,7 +459,7 @@ class Session:
             self.permits.release(WorkEnd.UNUSED)
         server = self.server
         withheld = self.delivery.take(Withholding.UNCONFIRMED)
-        self._detach(DetachReason.SESSION_ENDED)
+        self.detach(DetachReason.SESSION_ENDED)
         if server is not None and withheld:
             self.endpoint.orphans.deliver(server, withheld)
         self.endpoint.throttle.forget_session(self)
@@ -472,7 +481,7 @@ class Session:
 
         A session whose next statement is waiting counts as idle, and so does a pinned one.
         """
-        self.end_idle_batch()
+        self.move.end_idle_batch()
         if self.phase not in (Phase.TRACKING, Phase.WAITING) or self.inspection is not None:
             return None
         is_retrying = self.exchange.attempt.earlier_loss or self.exchange.attempt.pending_check
@@ -480,7 +489,7 @@ class Session:
         is_partial = self.exchange.parser.inside_frame or not self.exchange.replies.is_between_messages
         if self._recovery or is_retrying or is_unfinished or is_partial or self.links.is_client_backlogged:
             return None
-        if not self.exchange.queue.is_idle or self._may_pass_hold() or not self._close_idle_server():
+        if not self.exchange.queue.is_idle or self._may_pass_hold() or not self.move.close_idle_server():
             return None
         data = self.exchange.parser.take()
         self.timer.request = b""  # the request has not failed
@@ -544,8 +553,10 @@ class Session:
         """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
         if self.is_held:
             self.track_messages()
+        elif self._move is not None and self._move.closes_after_save:
+            self._move.on_hold_released()
         else:
-            self.sequences.on_hold_released()
+            self._move = None
         self._mark_outdated()
 
     def _mark_outdated(self) -> None:
@@ -759,7 +770,7 @@ class Session:
                 self._flush([injected])
             case Restart():
                 self.exchange.parser.push_back(message)
-                self._detach(DetachReason.RELEASED)
+                self.detach(DetachReason.RELEASED)
                 self.resend(decision)
 
     # Hold
@@ -777,7 +788,7 @@ class Session:
         queue = self.exchange.queue
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
-        if not queue.is_idle or self.sequences.passes_hold(request):
+        if not queue.is_idle or self.move.passes_hold(request):
             return None
         return Wait(self._wait_released, releases_server=True)  # the command's own session may need the connection
 
@@ -795,7 +806,7 @@ class Session:
         if self._recovery is not None:
             self._recovery.mark_reported()
         self.exchange.state.remove_prepared(b"")  # as by any simple Query
-        self._abort_transaction(m.IDLE)
+        self.abort_transaction(m.IDLE)
         self._deliver(_ROLLBACK_RESPONSE)
         return True
 
@@ -1088,7 +1099,7 @@ class Session:
         if queue.is_idle:
             self.release_pooled_server()
         elif queue.status == m.IN_TRANSACTION or is_awaited_error or self.server is None:
-            self._abort_transaction(m.IN_FAILED_TRANSACTION)  # it must not commit without the statement
+            self.abort_transaction(m.IN_FAILED_TRANSACTION)  # it must not commit without the statement
         if response is None:
             self._forget_replaced_statement(request)
         self._deliver(report.encode() if response is None else response)
@@ -1131,13 +1142,13 @@ class Session:
 
     def _end_rejected_batch(self, batch: RejectedBatch) -> None:
         if batch.status != self.exchange.queue.status:
-            self._abort_transaction(batch.status)
+            self.abort_transaction(batch.status)
         self._reset_placement()
         self._deliver(m.ready_for_query(batch.status))
 
-    def _abort_transaction(self, status: int) -> None:
+    def abort_transaction(self, status: int) -> None:
         """Roll back whatever the server has open. The next connection is put into the transaction ``status``."""
-        self._detach(DetachReason.RELEASED, status)
+        self.detach(DetachReason.RELEASED, status)
         self.permits.release(WorkEnd.UNUSED)
         self.links.reconcile_names()
         self.exchange.state.on_connection_lost()
@@ -1256,23 +1267,12 @@ class Session:
             self.process_server_data(bytes(inspection.client_data))
         elif not self.is_closed:
             self._track_response(b"")
-        if self._is_close_pending():
-            self.release_idle_server()  # after the next statement, the values would have to be saved again
+        if self.move.is_close_pending():
+            self.move.release_idle_server()  # after the next statement, the values would have to be saved again
         if not self.exchange.parser.is_empty:
             self._resume()
-        if self._closes_after_save:
+        if self._move is not None and self._move.closes_after_save:
             self.close_unused_server()
-
-    def _is_close_pending(self) -> bool:
-        """Return whether the server connection has stayed open only for its sequence values, which are now saved."""
-        server = self.server
-        if server is None or self.link.pool_handle is not None or self.sequences.has_unsaved:
-            return False
-        if server.is_outdated:
-            return True
-        # `close_unused_server` spares a client that has sent a statement meanwhile, but a held one cannot run here.
-        is_statement_held = server.on_hold and not self.fast_path.is_unused
-        return self._closes_after_save and is_statement_held and not self.sequences.prefers_backend
 
     def _end_state_check(self) -> None:
         """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
@@ -1337,7 +1337,7 @@ class Session:
             confirmed = self._confirm_routed_read(read, output)
             if isinstance(confirmed, Restart):
                 self._record_standby_failure(read)
-                self._detach(DetachReason.RELEASED)
+                self.detach(DetachReason.RELEASED)
                 self.resend(confirmed)
                 return
             output = confirmed
@@ -1367,7 +1367,7 @@ class Session:
         if self.read_router is not None:
             self.read_router.on_response()
         if self.server is not None and self.server.on_hold and self.endpoint.routing.is_switchover_pending():
-            self.prepare_move()
+            self.move.prepare()
 
     def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
         """Process the input that has waited for the response, or else describe new prepared statements."""
@@ -1379,10 +1379,14 @@ class Session:
         self._reset_placement()
         if was_alone and self.phase is not Phase.RUNNING_ALONE:
             self._resume()
-        elif self.exchange.state.prepared_by_sql and self.exchange.queue.is_idle and self.is_unblocked():
-            stall = self._preflight.record_sql_shapes()
-            if stall is not None:
-                self._move_to(Phase.STALLED, stall)
+            return
+        may_describe = self.exchange.state.prepared_by_sql and self.exchange.queue.is_idle and self.is_unblocked()
+        if may_describe and self._preflight.record_sql_shapes():
+            self.stall_input()
+
+    def stall_input(self) -> None:
+        """Buffer the client's input until the server has answered the proxy's own messages."""
+        self._move_to(Phase.STALLED, StalledMessage(b"", was_in_batch=False))
 
     def _end_stall(self, stall: StalledMessage) -> None:
         if self.phase is Phase.STALLED:
@@ -1443,7 +1447,7 @@ class Session:
         if self.exchange.state.proxy_settings:
             self.apply_route_setting()
 
-    def _is_server_idle(self, server: ServerConnection) -> bool:
+    def is_server_idle(self, server: ServerConnection) -> bool:
         is_busy = self.fast_path.has_batch or self.delivery.is_unconfirmed or self.inspection
         return not is_busy and self.exchange.queue.is_idle and server.is_settled
 
@@ -1453,11 +1457,11 @@ class Session:
         elif (
             self.server is not None
             and self.link.pool_handle is not None
-            and self._is_server_idle(self.server)
+            and self.is_server_idle(self.server)
             and self.exchange.replies.is_between_messages
             and self.link.pool_handle.may_release(self.exchange.state)
         ):
-            self._detach(DetachReason.RELEASED)
+            self.detach(DetachReason.RELEASED)
 
     def _release_standby(self, routed: RoutedWork) -> None:
         """Leave the standby if its work has ended, and terminate the session if it has left state there."""
@@ -1468,7 +1472,7 @@ class Session:
         if routed.text and self.read_router is not None:
             self.read_router.on_read_answered(routed)
         self._admission_control.record_routed_end()
-        self._detach(DetachReason.RELEASED)
+        self.detach(DetachReason.RELEASED)
         if self.exchange.state.pins:
             self.terminate(build_standby_state_error(sorted(self.exchange.state.pins)))
 
@@ -1479,98 +1483,16 @@ class Session:
         else:
             self.read_router.transaction.record_failure()
 
-    def end_idle_batch(self) -> None:
-        """Take the next step to end a batch that `has_only_prepared`, in which the server keeps a transaction open."""
-        server = self.server
-        queue = self.exchange.queue
-        if server is None or not self.has_only_prepared or self.exchange.parser.inside_frame:
-            return
-        if queue.head is not None:  # after an error, a Sync would make the server run the rest of the batch
-            server.write(m.message(m.FLUSH))
-        elif not queue.is_skipping:
-            sync, response = build_hidden_sync()
-            if self.link.pool_handle is not None:
-                settings_key = self.exchange.state.settings_key
-                self.link.pool_handle.names.translate(m.SYNC, response, sync, server.backend_state, queue, settings_key)
-            self._forget_idle_batch()
-            self.exchange.sent_s = time.monotonic()
-            self._move_to(Phase.STALLED, StalledMessage(b"", was_in_batch=False))
-            server.write(register_injected(queue, [(sync, response)]))
-        elif not (self.exchange.state.pins or server.has_unverified_state or self.link.activity.texts):
-            self._forget_idle_batch()
-            self._abort_transaction(m.IDLE)
-            self.links.replace_prepared(self.exchange.state.prepared, self.exchange.state.shapes)
-            self._move_to(
-                Phase.DISCARDING, RejectedBatch(_FAILED_BATCH_ERROR, m.IDLE, self.exchange.requests.texts, {})
-            )
-
-    def _forget_idle_batch(self) -> None:
-        self.permits.release(WorkEnd.ABANDONED)
-        self.exchange.result_recorder = None
-        self._forget_exchange()
-        self.exchange.attempt.end()
-
-    def prepare_move(self) -> bool:
-        """Take the next step before a planned loss of the server, and return whether nothing remains in progress."""
-        if self.fast_path.has_batch and self.server is not None:
-            return self.link.routed is not None
-        self.end_idle_batch()
-        if self.has_open_transaction():
-            return False
-        server = self.server
-        if (
-            server is None
-            or self.link.routed
-            or not self.sequences.has_unsaved
-            or list_fatal_pins(self.exchange, self.links)
-        ):
-            return True
-        return self._save_sequence_values(server)
-
-    @_outside_event
-    def _save_sequence_values(self, server: ServerConnection) -> bool:
-        """Begin to read the values if that is possible now; return True if it never will be."""
-        is_partial = self.exchange.parser.inside_frame or not self.exchange.replies.is_between_messages
-        is_blocked = is_partial or self.links.is_client_backlogged or self.exchange.queue.has_ignored_syncs
-        if is_blocked or self.phase not in (Phase.TRACKING, Phase.WAITING):
-            return True  # no query can be inserted, so the values will count as unknown
-        if self._is_server_idle(server):
-            self._state_check.inspect(server, self.sequences.save())
-        return False
-
-    def release_idle_server(self) -> bool:
-        """Close the server connection once `prepare_move` has finished, and return whether it was idle.
-
-        A statement that is still waiting to be sent does not count. A pinned session keeps its connection.
-        """
-        return self.server is None or (self.prepare_move() and self._close_idle_server())
-
-    def _close_idle_server(self) -> bool:
-        if self.server is None:
-            return True
-        if not self._is_server_idle(self.server):
-            return False
-        if not (self.exchange.state.pins or self.exchange.replies.inside_frame):
-            self._detach(DetachReason.REPLACED)
-            self.sequences.on_backend_closed()
-        return True
-
     def mark_unused(self) -> None:
         """Start observing whether the client uses its server connection."""
         self.fast_path.is_unused = self.server is not None
 
     def close_unused_server(self) -> None:
-        """Close an idle server connection if the client has sent nothing since `mark_unused`."""
-        self._closes_after_save = False
-        if self.server is None or not self.fast_path.is_unused:
-            return
-        if not self.prepare_move():
-            self._closes_after_save = self.inspection is not None
-        elif self._wait_task is None and not self.sequences.prefers_backend:
-            self._close_idle_server()
-            self.endpoint.counters.idle_servers_closed += self.server is None
+        move = self.move
+        move.close_unused_server()
+        self._move = move if move.closes_after_save or self.is_held else None
 
-    def _forget_exchange(self) -> None:
+    def forget_exchange(self) -> None:
         self._commit_tracking = None
         self.delivery.forget_connection()
 
@@ -1623,7 +1545,7 @@ class Session:
         action, restart = plan_requeue(self.exchange, self.links, is_canceled=cancellation.is_confirmed)
         must_fail = cancellation.is_deadlock and cancellation.is_confirmed and bool(restart.batch)
         if must_fail or action is Action.RESEND:
-            self._detach(DetachReason.ABANDONED)
+            self.detach(DetachReason.ABANDONED)
             self.link.activity.clear()
             self.rejection = DEADLOCK_ERROR if must_fail else None
             self.resend(restart)
@@ -1648,7 +1570,7 @@ class Session:
         if server is None:
             return
         if server_error is not None and is_meant_for_session(self.exchange, self.links, server_error):
-            self._detach(DetachReason.ABANDONED)
+            self.detach(DetachReason.ABANDONED)
             self.terminate(server_error)
             return
         if self.has_only_prepared and self.exchange.queue.head is None and not self.exchange.queue.is_skipping:
@@ -1682,7 +1604,7 @@ class Session:
                 self.rejection = None
             self._cancel_wait()
         # The permits of a session that has lost nothing belong to its waiting statement.
-        self._detach(DetachReason.LOST if self._wait_task is None else DetachReason.REPLACED, interruption.loss.status)
+        self.detach(DetachReason.LOST if self._wait_task is None else DetachReason.REPLACED, interruption.loss.status)
         if self.is_closed or (self._replay is not None and self._replay.interrupt()):
             return
         self.exchange.clear_record()
@@ -1725,8 +1647,8 @@ class Session:
     def rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
         """Drop the server connection, if any, and forget its transaction and whatever was waiting for it."""
         self._cancel_wait()
-        self._detach(DetachReason.ABANDONED, status)
-        self._abort_transaction(status)
+        self.detach(DetachReason.ABANDONED, status)
+        self.abort_transaction(status)
         if self.phase is Phase.STALLED:
             self._move_to(Phase.TRACKING)
         self.delivery.take(Withholding.STATE_CHECK)
