@@ -180,12 +180,18 @@ create trigger touch before update on users for each row execute function touch(
 INSERT = "insert into s.t values (1)"
 TRIGGER = "create trigger x after insert or delete on u for each row execute function fire()"
 FUNCTION = "create function f() returns void language plpgsql as $$ begin %s; end $$"
+HIDDEN_SELECT_INTO = "perform 1 as n into u; exception when others then null"
+EVENT_TRIGGER = (
+    "create function e() returns event_trigger language plpgsql as 'begin perform public.outside(1); end';"
+    "create event trigger e on ddl_command_start execute function e()"
+)
 CASES = {
     Effect.READS: [
         ("", "select count(*), max(email), now(), random() from users join posts on author = users.id"),
         ("", 'begin; set local work_mem = 100; select 1 as "größe"'),
         (f"create table u (); {TRIGGER}", "table s.u"),
         (FUNCTION % "perform from t", "select s.f()"),
+        (FUNCTION % "declare x int; begin perform 1; select n into x from t; end", "select s.f()"),
         ("create function f() returns bigint return (select count(*) from t)", "select s.f()"),
     ],
     Effect.WRITES: [
@@ -240,11 +246,8 @@ CASES = {
         (f"create table u (n int references t on delete cascade); {TRIGGER}", "delete from s.t"),
         (f"create table u (); {TRIGGER}; {FUNCTION % 'delete from u'}", "select s.f()"),
         ("create constraint trigger x after insert on t deferrable for each row execute function fire()", INSERT),
-        (
-            "create function e() returns event_trigger language plpgsql as 'begin perform public.outside(1); end';"
-            "create event trigger e on ddl_command_start execute function e()",
-            INSERT,
-        ),
+        (EVENT_TRIGGER, INSERT),
+        (f"{FUNCTION % HIDDEN_SELECT_INTO}; {EVENT_TRIGGER}", "select s.f()"),
         ("revoke select on pg_trigger from public", "select 1"),
     ],
 }
@@ -254,6 +257,17 @@ CASES = {
 @with_oldest_and_newest
 async def test_catalog_shows_the_effect_of_a_statement(running_cluster: Cluster, scratch: Server) -> None:
     await check_effects(running_cluster, scratch, SCHEMA, CASES)
+
+
+@with_oldest_and_newest
+def test_select_into_in_perform_fires_event_triggers(scratch: Server) -> None:
+    """This is why such a function does not count as a read, although the command always fails."""
+    definitions = f"""create sequence fired; {FUNCTION % HIDDEN_SELECT_INTO};
+        create function e() returns event_trigger language plpgsql as $$ begin perform nextval('fired'); end $$;
+        create event trigger e on ddl_command_start execute function e()"""
+    scratch.query(definitions, "scratch")
+    scratch.query("select f()", "scratch")
+    assert scratch.query("select is_called from fired", "scratch") == [(True,)]
 
 
 VECTORS = "create table u (v vector(2)); create index on u using hnsw (v vector_l2_ops)"

@@ -48,6 +48,8 @@ _PLAIN_NAME: Final = re.compile(rb"\w++")
 _LOCK: Final = re.compile(rb"for (?:update|share|no key update|key share)\b")
 _LOCK_COMMAND: Final = re.compile(rb'(?<![."])\block\b')
 _WRITE: Final = re.compile(rb"\b(?:insert|update|delete|merge|notify)\b|^(?:re)?set\b(?! (?:local|transaction) )")
+_SELECT_INTO: Final = re.compile(rb"(?>.*?\b(?:perform|query)\b).*\binto\b")
+"""PERFORM and RETURN QUERY pass an INTO clause to the server. They fail, but only after event triggers have run."""
 _OTHER_COMMAND: Final = re.compile(
     rb"""(?<![."])\b(?:
         alter|analy[sz]e|call|checkpoint|cluster|comment\s+on|copy|create|deallocate|discard|drop|execute|explain|grant
@@ -166,7 +168,7 @@ class CodeSummary:
                 self.add_effect(Effect.UNKNOWN)
             elif _LOCK.search(code) or (is_routine and _LOCK_COMMAND.search(statement.code)):
                 self.add_effect(Effect.LOCKS)
-            elif _WRITE.search(code):
+            elif _WRITE.search(code) or (is_routine and _SELECT_INTO.match(code)):
                 self.add_effect(Effect.WRITES)
             if is_routine or not runs_no_user_code(statement.sql):
                 self.uses |= _find_keys(statement)
