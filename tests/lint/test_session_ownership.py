@@ -81,10 +81,10 @@ def test_one_caller_leaves_the_fast_path() -> None:
 
 
 def test_one_module_returns_the_permits_of_a_session() -> None:
-    """The fast path repeats the case of a completed transaction, and an orphan has outlived its session."""
-    callers = list_calling_files(r"admission\.(?:release\w*|defer|withdraw)")
-    assert set(callers) == {"permits.py", "fast_path.py", "orphans.py"}
-    assert callers.count("fast_path.py") == 1
+    """The permit of a throttled query is part of `SessionThrottling`, which returns it when `Permits` tells it to."""
+    calls = r"(?:admission\w*|quarantine|throttling)\.(?:release\w*|defer|withdraw|on_batch_end)"
+    assert set(list_calling_files(calls)) == {"permits.py"}
+    assert set(list_calling_files(r"throttle\.release")) == {"throttling.py"}
 
 
 def test_no_other_object_assigns_a_field_of_a_session() -> None:

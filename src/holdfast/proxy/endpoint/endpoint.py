@@ -170,7 +170,7 @@ class Endpoint:
         self.commit_tracker = CommitTracker(self.routing)
         self.catalog_versions = CatalogVersionClient(self.routing)
         self.commit_verifier = CommitVerifier(self.routing)
-        self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
+        self.orphans = OrphanedStatements(self.record_lost_statement)
         # Clients of the read-only port accept stale data, so the read lease does not apply to it.
         self.route_cache = RouteCache(
             self.routing, self.lease_deadline if self.kind is EndpointKind.WRITE else LeaseDeadline()

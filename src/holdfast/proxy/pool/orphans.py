@@ -11,7 +11,6 @@ from typing import Protocol
 
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.pgwire.frames import FrameDecoder
-from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
@@ -27,8 +26,7 @@ class OrphanEndCallback(Protocol):
 class OrphanedStatements:
     """The orphaned statements of one endpoint."""
 
-    def __init__(self, admission: Admission, on_lost: Callable[[ServerConnection, Permit], None]) -> None:
-        self._admission = admission
+    def __init__(self, on_lost: Callable[[ServerConnection, Permit], None]) -> None:
         self._on_lost = on_lost
         self._orphans: set[_OrphanedStatement] = set()
 
@@ -42,9 +40,12 @@ class OrphanedStatements:
         return [(orphan.server, orphan.permit) for orphan in self._orphans]
 
     def adopt(
-        self, server: ServerConnection, permit: Permit, on_done: Callable[[], None], *, is_between_messages: bool
+        self, server: ServerConnection, permit: Permit, on_done: Callable[[bool], None], *, is_between_messages: bool
     ) -> None:
-        """Take over a connection from its session. Close it and call ``on_done`` when the response begins."""
+        """Take over a connection from its session. Close it when the response begins.
+
+        ``on_done`` then learns whether the statement has completed, and must return ``permit``.
+        """
         orphan = _OrphanedStatement(server, permit, self._on_orphan_end, self._on_lost, on_done)
         orphan.parser = FrameDecoder(STREAMABLE) if is_between_messages else None
         self._orphans.add(orphan)
@@ -79,11 +80,7 @@ class OrphanedStatements:
 
     def _on_orphan_end(self, orphan: _OrphanedStatement, *, completed: bool) -> None:
         self._orphans.discard(orphan)
-        orphan.on_done()
-        if completed:
-            self._admission.release(orphan.permit)
-        else:
-            self._admission.release_unused(orphan.permit)
+        orphan.on_done(completed)
 
 
 class _OrphanedStatement:
@@ -95,7 +92,7 @@ class _OrphanedStatement:
         permit: Permit,
         on_end: OrphanEndCallback,
         on_lost: Callable[[ServerConnection, Permit], None],
-        on_done: Callable[[], None],
+        on_done: Callable[[bool], None],
     ) -> None:
         self.server = server
         self.permit = permit

@@ -151,10 +151,7 @@ class SessionAdmission:
 
     def _end_batch(self, *, is_idle: bool) -> None:
         is_last = all(response.is_hidden for response in self._exchange.queue.pending())
-        if self._permits.throttling is not None:
-            self._permits.throttling.on_batch_end(is_idle=is_idle, is_last=is_last)
-        if is_last:
-            self._links.endpoint.throttle.counter.end(self._permits.usage, time.monotonic() * 1000)
+        self._permits.release_throttled(is_idle=is_idle, is_last=is_last)
 
     def detect_deadlock(self, data: bytes) -> None:
         """Tell the throttle if the server ``data`` reports a deadlock of a statement outside a transaction block."""

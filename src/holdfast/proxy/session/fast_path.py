@@ -621,7 +621,7 @@ class FastPath(QueuedSession):
         if previous_status != _IDLE:
             self._links.current.activity.skipped = b""
             state.on_ready(_IDLE, failed=False)
-        self._admission.release_at(self._permits.admission, now_s)
+        self._permits.release_completed(now_s)
         if pool_handle is not None:
             self._release_server_fast(pool_handle, now_s)
 

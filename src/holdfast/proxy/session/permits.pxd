@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.proxy.admission.admission_base cimport SessionUsage
+from holdfast.proxy.admission.admission_base cimport AdmissionBase, SessionUsage
 from holdfast.proxy.admission.limiter cimport Permit
 from holdfast.proxy.protocol.request_timer cimport RequestTimer
 
@@ -10,9 +10,12 @@ from holdfast.proxy.protocol.request_timer cimport RequestTimer
 @cython.final
 cdef class Permits:
     cdef object _endpoint
+    cdef AdmissionBase _admission_control
     cdef RequestTimer _timer
     cdef readonly SessionUsage usage
     cdef readonly object quarantine
     cdef public object throttling
     cdef readonly Permit admission
     cdef public Py_ssize_t version
+
+    cdef release_completed(self, double now_s)

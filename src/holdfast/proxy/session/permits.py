@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from holdfast.core.pgwire.startup import StartupMessage
-from holdfast.proxy.admission.admission_base import SessionUsage, compute_salt
+from holdfast.proxy.admission.admission_base import AdmissionBase, SessionUsage, compute_salt
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.quarantine import QuarantinePermit
 from holdfast.proxy.endpoint.endpoint import Endpoint
@@ -48,12 +48,22 @@ class QueryPermit(Protocol):
 
 
 class Permits:
-    """The owner of a session's permits. ``timer`` belongs to the session, and follows its traffic class."""
+    """The owner of a session's permits, which alone returns them. The session's ``timer`` follows the traffic class."""
 
-    __slots__ = ("_endpoint", "_timer", "admission", "quarantine", "throttling", "usage", "version")
+    __slots__ = (
+        "_admission_control",
+        "_endpoint",
+        "_timer",
+        "admission",
+        "quarantine",
+        "throttling",
+        "usage",
+        "version",
+    )
 
     def __init__(self, endpoint: Endpoint, login: StartupMessage, timer: RequestTimer) -> None:
         self._endpoint = endpoint
+        self._admission_control: AdmissionBase = endpoint.admission
         self._timer = timer
         self.usage = SessionUsage(compute_salt(login.user, login.database))
         self.quarantine: QuarantinePermit | None = None
@@ -101,3 +111,24 @@ class Permits:
             endpoint.admission.release_lost(self.admission)
         elif end is WorkEnd.WITHDRAWN or (end is WorkEnd.WITHDRAWN_FROM_PIPELINE and not self.admission.is_admitted):
             endpoint.admission.withdraw(self.admission)
+
+    def release_completed(self, now_s: float) -> None:
+        """Do the work of `release` for a transaction on the fast path, which has only the admission permit."""
+        self._admission_control.release_at(self.admission, now_s)
+
+    def release_orphan(self, is_completed: bool) -> None:
+        """Return the permits that a statement has kept after the end of its session."""
+        self.release(WorkEnd.REJECTED)
+        self.release(WorkEnd.COMPLETED if is_completed else WorkEnd.UNUSED)
+
+    def release_throttled(self, *, is_idle: bool, is_last: bool) -> None:
+        """Return the permit of a throttled query after a batch. See `SessionThrottling.on_batch_end`."""
+        if self.throttling is not None:
+            self.throttling.on_batch_end(is_idle=is_idle, is_last=is_last)
+        if is_last:
+            self._endpoint.throttle.counter.end(self.usage, time.monotonic() * 1000)
+
+    def release_probation(self, *, has_failed: bool) -> None:
+        """Return the permit of a quarantined query after its batch, which counts if it has succeeded."""
+        if self.quarantine is not None:
+            self._endpoint.quarantine.on_batch_end(self.quarantine, failed=has_failed)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from enum import Enum, auto
-from functools import partial
 
 from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
@@ -361,7 +360,7 @@ class ServerLinks:
     def _orphan(self, server: ServerConnection, is_between_messages: bool) -> None:
         if self._exchange.replies.queue.in_batch:  # without a Flush, its silent end would look like a server crash
             server.write(m.message(m.FLUSH))
-        on_done = partial(self._permits.release, WorkEnd.REJECTED)  # the orphan returns the admission permit itself
+        on_done = self._permits.release_orphan
         self.endpoint.orphans.adopt(server, self._permits.admission, on_done, is_between_messages=is_between_messages)
 
     def _take_parked(self) -> ServerConnection | None:

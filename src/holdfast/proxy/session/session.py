@@ -1437,10 +1437,9 @@ class Session:
     # Release of the connection
 
     def _release_after_response(self) -> None:
-        quarantine_permit = self.permits.quarantine
         if self.exchange.queue.is_between_statements:
-            if quarantine_permit is not None and quarantine_permit.entry is not None and self._wait_task is None:
-                self.endpoint.quarantine.on_batch_end(quarantine_permit, failed=self.exchange.replies.has_failed)
+            if self._wait_task is None:
+                self.permits.release_probation(has_failed=self.exchange.replies.has_failed)
             if self.link.pool_handle is not None:
                 self.link.pool_handle.names.reconcile(self.exchange.state.prepared)
                 self.release_pooled_server()
