@@ -6,10 +6,14 @@ import ast
 import re
 from collections.abc import Iterator
 
+from holdfast.proxy.pool.pool import IdleConnectionHandler
+from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.statement_observer import StatementObserver
 from tests.support.project_files import ROOT, syntax_of
 
 PROXY = ROOT / "src/holdfast/proxy"
 SESSION_CLASSES = ("fast_path.py", "permits.py", "server_links.py", "session.py")
+_DECLARING_BASES = {"Enum", "NamedTuple", "Protocol", "RuntimeError"}
 OWNED_BY_SESSION = {
     *("activity", "batch", "permit", "replies", "requests", "response_queue", "state", "timer", "usage", "_stats"),
     *("backend_state", "names", "pool_handle", "read", "routed", "server", "sock", "throttle"),
@@ -101,3 +105,18 @@ def test_one_module_attaches_and_detaches_servers() -> None:
 def test_one_module_creates_restarts() -> None:
     creators = [path.name for path in PROXY.rglob("*.py") if re.search(r"(?<!case )\bRestart\(", path.read_text())]
     assert creators == ["restart.py"]
+
+
+def test_no_class_of_the_session_inherits_an_implementation() -> None:
+    """Compiled callers need a base class instead of a protocol. The subclass must replace all of its methods."""
+    bases = {
+        node.name: {ast.unparse(base) for base in node.bases}
+        for path in (PROXY / "session").glob("*.py")
+        for node in ast.walk(syntax_of(path))
+        if isinstance(node, ast.ClassDef)
+    }
+    derived = {name for name, names in bases.items() if names and not names & _DECLARING_BASES}
+    assert derived == {"FastPath", "StatementObserver"}
+    for subclass in (FastPath, StatementObserver, IdleConnectionHandler):
+        methods = {name for base in subclass.__mro__[1:-1] for name in vars(base) if not name.startswith("_")}
+        assert {name for name in methods if callable(getattr(subclass, name))} <= vars(subclass).keys()

@@ -63,7 +63,7 @@ class DataHandler:
     __slots__ = ()
 
     def on_data(self, sock: Socket, data: bytes) -> None:
-        raise NotImplementedError
+        """Process the bytes that have arrived on ``sock``."""
 
 
 @runtime_checkable

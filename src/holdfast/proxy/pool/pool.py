@@ -82,7 +82,6 @@ class QueuedSession(DataHandler):
 
     def on_server_assigned(self, server: ServerConnection, waiter: PoolWaiter, now_s: float) -> None:
         """Take the connection, which may not have the session's state yet."""
-        raise NotImplementedError
 
     def on_slot_assigned(self) -> None:
         """Continue waiting in a task; see `PoolWaiter.switch_to_task`."""
