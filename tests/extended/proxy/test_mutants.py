@@ -59,8 +59,8 @@ FOUND_BY_GENERATOR = {
         "committed twice|false outcome",
     ),
     "answered-read-is-resent": Mutant(
-        "proxy/session/session.py",
-        "self.exchange.attempt.record_response(output)",
+        "proxy/session/exchange.py",
+        "self.attempt.record_response(output)",
         "pass",
         "malformed response",
     ),

@@ -10,6 +10,7 @@ import pytest
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.readonly import TEXT_BYTES_MAX, is_read_only
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
+from holdfast.proxy.session.confirmation import choose_requirement
 from tests.support.proxy.session_harness import SessionHarness
 
 
@@ -23,7 +24,7 @@ def choose_for_slow(sql: bytes, *, is_in_block: bool) -> CommitRequirement | Non
         harness.send(m.query(sql), 0)
         harness.endpoint.routing.cluster_state = Mock(region=None, committed=Mock(quorum=Mock(num_sync=1)))
         harness.session.exchange.sent_s -= SLOW_COMMIT_S
-        return harness.session.choose_requirement()
+        return choose_requirement(harness.session.exchange, harness.session.links)
 
 
 @pytest.mark.parametrize("sql", [b"UPDATE t SET a = 1;", b"\n insert into t values (1)", b"select f()"])

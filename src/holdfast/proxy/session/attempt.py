@@ -68,14 +68,14 @@ class Attempt:
     def rule_out_resend(self) -> None:
         self.sent = None
 
-    def restart(self, preamble: tuple[bytes, ...], earlier_loss: EarlierLoss | None) -> None:
+    def restart(
+        self, preamble: tuple[bytes, ...], earlier_loss: EarlierLoss | None, check: PendingCheck | None
+    ) -> None:
         """Prepare for the next connection. A loss after which the batch may have written is never replaced."""
         self.preamble = preamble
+        self.pending_check = check or self.pending_check
         if earlier_loss is not None and not self.is_read_only:
             self.earlier_loss = earlier_loss
-
-    def require_check(self, check: PendingCheck) -> None:
-        self.pending_check = check
 
     def is_server_error(self, report: m.ErrorReport) -> bool:
         """Return whether ``report`` is a standby's answer to the first attempt."""

@@ -9,16 +9,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection
+from itertools import takewhile
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.traffic_classes import classify_session
 from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.admission.admission import RecordEvent
 from holdfast.proxy.admission.deadlines import DeadlineViolation, SessionWait, check_deadline
 from holdfast.proxy.errors import build_idle_timeout_error, build_statement_timeout_error
+from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.commit_tracking import is_committing
+from holdfast.proxy.session.delivery import Withholding
 from holdfast.proxy.session.fatal_errors import may_commit
 from holdfast.proxy.session.session import Session
 from holdfast.system import pacing, schedule
@@ -59,7 +63,7 @@ class SessionTimeoutEnforcer:
         previous = self._first_seen_ms
         self._first_seen_ms = {}
         for session in list(self._sessions):
-            wait = session.get_server_wait()
+            wait = _find_wait(session)
             if wait is None:
                 continue
             key = (session, wait.identity)
@@ -94,6 +98,22 @@ class SessionTimeoutEnforcer:
                 "limit_ms": violation.limit_ms,
             },
         )
+
+
+def _find_wait(session: Session) -> SessionWait | None:
+    """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
+    if session.links.is_client_backlogged or session.server is None or session.delivery.is_unconfirmed:
+        return None
+    if (read := session.link.routed) is not None and read.text:
+        return SessionWait(read, 1, read.text)
+    queue = session.exchange.queue
+    start_times = session.permit.since_ms, session.exchange.statement_started_ms
+    if session.fast_path.has_batch or queue.head is not None or session.delivery.peek(Withholding.STATE_CHECK):
+        batch = takewhile(lambda response: response.state is not ResponseState.SYNC, queue.pending())
+        statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
+        return SessionWait((start_times, queue.head), statements, session.exchange.find_running_sql() or b"")
+    is_idle = queue.is_between_statements and session.waiting_since_s is None
+    return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
 
 def _get_application_name(session: Session) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from itertools import filterfalse
 
 from holdfast.core.pgwire import messages as m
@@ -63,6 +64,23 @@ class Exchange:
         is_first = self.record is not None and self.record.add_request(data, self.replies.queue.status == _IDLE)
         if is_first and self.state.previous_prepared:
             self.state.previous_prepared.clear()
+
+    def record_response(self, output: bytes, *, is_pending: bool) -> None:
+        """Record output that `replies` has just returned. ``is_pending`` tells whether a request awaited it."""
+        if self.replies.completed_count:
+            self.attempt.end()
+        self.attempt.record_response(output)
+        recorder = self.result_recorder
+        if recorder is not None and not recorder.add(output):
+            self.result_recorder = None
+        elif recorder is not None and self.replies.became_idle:
+            self.result_recorder = None
+            if recorder.has_single_result():
+                recorder.finish()
+        if self.replies.became_idle:
+            self.clear_record()
+        elif self.record is not None and output and is_pending:
+            self.record.add_response(output, self.sent_s, time.monotonic())
 
     def clear_record(self) -> None:
         if self.record is not None:

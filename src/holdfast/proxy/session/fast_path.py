@@ -16,7 +16,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS
 from holdfast.proxy.admission.admission import AdmissionFuture
 from holdfast.proxy.admission.admission_base import AdmissionBase, StatementCounter
-from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
+from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
 from holdfast.proxy.endpoint.token_source import IssuedToken, TokenSource
 from holdfast.proxy.net import syscalls
@@ -28,12 +28,13 @@ from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
 from holdfast.proxy.protocol.response_queue import PendingResponse
-from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.confirmation import choose_requirement
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.permits import Permits
 from holdfast.proxy.session.server_links import ServerLinks
+from holdfast.proxy.session.stale_results import StaleResults
 
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
 _HIDES_WARNINGS = HIDES_WARNINGS
@@ -94,10 +95,6 @@ class GeneralPath(ServerHandler, Protocol):
     def wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None: ...
 
     def wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None: ...
-
-    def choose_requirement(self) -> CommitRequirement | None: ...
-
-    def start_recording_result(self) -> ResultRecorder | None: ...
 
     def get_commit_tracking(self) -> TokenInjector: ...
 
@@ -271,7 +268,7 @@ class FastPath(QueuedSession):
             and not (server.commit_flags | self._exchange.requests.commit_flags) & _HIDES_WARNINGS
         ):
             return False
-        return self._session.choose_requirement() is not None
+        return choose_requirement(self._exchange, self._links) is not None
 
     def _check_fast_path_ready(self) -> bool:
         """Return whether nothing is in progress and no session state requires the general path."""
@@ -463,7 +460,9 @@ class FastPath(QueuedSession):
         batch.has_uncommitted_effects = not is_idle and self._exchange.state.has_uncommitted
         self.is_unused = False
         self._exchange.result_recorder = (
-            self._session.start_recording_result() if is_idle and self._stale_cache.is_enabled else None
+            StaleResults(self._exchange, self._links, self._permits).start_recording(batch)
+            if is_idle and self._stale_cache.is_enabled
+            else None
         )
         if server.socket is not None:
             server.socket.write(data)

@@ -144,8 +144,11 @@ class ReadRouter:
             self._eligibility_cache.record_success(self._links.pool_key, self._exchange.state.settings_key, read.text)
         self._count_on_standby(read)
 
-    def on_read_failed(self, read: RoutedWork) -> None:
-        """Count a single read that a standby has not answered, and keep it from the standbys if it is the cause."""
+    def on_failed(self, read: RoutedWork) -> None:
+        """Count work that a standby has not answered, and keep it from the standbys if it may be the cause."""
+        if not read.text:
+            self.transaction.record_failure()
+            return
         self._may_write = True
         self._replicas.counters.retried_on_primary += 1
         if not read.sqlstate:

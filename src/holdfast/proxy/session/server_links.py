@@ -29,6 +29,7 @@ from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.prerequisites import begins_transaction, is_preamble
+from holdfast.proxy.protocol.rejected_batch import RejectedBatch
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.request_timer import HELD, RequestTimer
 from holdfast.proxy.protocol.session_state import ReplayStep
@@ -329,11 +330,11 @@ class ServerLinks:
             self._exchange.replies.reported_parameters
         ):
             return False
-        if self.may_have_unverified_state():
+        if self._may_have_unverified_state():
             return False
         return self.current.pool_handle is None or self.current.pool_handle.may_release(self._exchange.state)
 
-    def may_have_unverified_state(self) -> bool:
+    def _may_have_unverified_state(self) -> bool:
         """Return whether the open transaction may have created state, such as a lock, that a rollback would keep."""
         return self._exchange.replies.queue.status != m.IDLE and bool(
             self.current.activity.summarize().rate(self.current.catalog.hazards)
@@ -394,6 +395,19 @@ class ServerLinks:
             self._exchange.replies.set_names(None)
         if routed.is_withheld and routed.has_changed_parameters(self._exchange.replies.reported_parameters):
             self._exchange.replies.set_reported_parameters(routed.reported_parameters)  # the client has not been told
+
+    def forget_replaced_statement(self, request: Request) -> None:
+        """Drop the unnamed statement, as a failed Parse does. A later Bind must not run the previous text."""
+        if request.parses_unnamed:
+            self._exchange.requests.texts.pop(b"", None)
+            self.forget_unnamed()
+
+    def can_follow(self, batch: RejectedBatch) -> bool:
+        """Return whether the session can be put into the state in which the client expects it after the error."""
+        must_detach = self.current.server is not None and batch.status != self._exchange.replies.queue.status
+        if must_detach and (self._exchange.state.pins or self._may_have_unverified_state()):
+            return False
+        return batch.is_status_known
 
     def record_bypassed_batch(self, batch: FastBatch) -> None:
         """Record the effect on the unnamed statement of a batch that the stale result cache has answered."""

@@ -16,7 +16,6 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial, wraps
-from itertools import takewhile
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
@@ -32,9 +31,8 @@ from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.core.sql.exclusive_database_access import find_exclusive_database
 from holdfast.proxy.admission.admission import AdmissionFuture
 from holdfast.proxy.admission.admission_base import SessionUsage
-from holdfast.proxy.admission.deadlines import SessionWait
 from holdfast.proxy.admission.limiter import Permit
-from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
+from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
 from holdfast.proxy.endpoint.provisional_login import ProvisionalLogin
@@ -69,13 +67,11 @@ from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.stale_result_options import READY_BYTES
 from holdfast.proxy.protocol.transaction_record import TransactionRecord
-from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.admission import SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking
 from holdfast.proxy.session.confirmation import (
-    choose_requirement,
     record_abandoned_commit,
     record_acknowledgment,
     record_commit,
@@ -311,6 +307,11 @@ class Session:
         return bool(queue.head or self._wait_task or self._is_recovering or self.inspection)
 
     @property
+    def _router(self) -> ReadRouter:
+        assert self.read_router is not None
+        return self.read_router
+
+    @property
     def _routed_read(self) -> RoutedWork | None:
         """The single read that runs on a standby, as opposed to a read-only transaction."""
         return self.link.routed if self.link.routed is not None and self.link.routed.text else None
@@ -369,21 +370,6 @@ class Session:
         if self.link.routed or self.exchange.attempt.earlier_loss or queue.has_ignored_syncs or not self.is_unblocked():
             return False
         return all(response.state in _PREPARING_STATES for response in queue.pending())
-
-    def get_server_wait(self) -> SessionWait | None:
-        """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
-        if self.links.is_client_backlogged or self.server is None or self.delivery.is_unconfirmed:
-            return None
-        if (read := self._routed_read) is not None:
-            return SessionWait(read, 1, read.text)
-        queue = self.exchange.queue
-        start_times = self.permit.since_ms, self.exchange.statement_started_ms
-        if self.fast_path.has_batch or queue.head is not None or self.delivery.peek(Withholding.STATE_CHECK):
-            batch = takewhile(lambda response: response.state is not ResponseState.SYNC, queue.pending())
-            statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
-            return SessionWait((start_times, queue.head), statements, self.exchange.find_running_sql() or b"")
-        is_idle = queue.is_between_statements and self._wait_task is None
-        return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
     def get_running_statement(self) -> tuple[bytes, float] | None:
         """Return the text of the running statement and its monotonic start time in milliseconds."""
@@ -1016,8 +1002,7 @@ class Session:
             case Reject():
                 return result
             case RoutedWork():
-                assert self.read_router is not None
-                self.read_router.decline(result)
+                self._router.decline(result)
             case ServerConnection() if result is not self.server:
                 result.close()
         return None
@@ -1092,7 +1077,7 @@ class Session:
         batch = RejectedBatch(report, queue.status, self.exchange.requests.texts, self.exchange.requests.portals)
         batch.add(request)
         can_end_batch = queue.is_between_statements or is_awaited_error
-        if response is None and not (is_survivable and can_end_batch and self._can_follow(batch)):
+        if response is None and not (is_survivable and can_end_batch and self.links.can_follow(batch)):
             self.terminate(make_fatal(report))
             return None
         self.permits.release(WorkEnd.ABANDONED if queue.is_idle else WorkEnd.REJECTED)
@@ -1101,7 +1086,7 @@ class Session:
         elif queue.status == m.IN_TRANSACTION or is_awaited_error or self.server is None:
             self.abort_transaction(m.IN_FAILED_TRANSACTION)  # it must not commit without the statement
         if response is None:
-            self._forget_replaced_statement(request)
+            self.links.forget_replaced_statement(request)
         self._deliver(report.encode() if response is None else response)
         if request.kind in SELF_CONTAINED_MESSAGES:
             self._end_rejected_batch(batch)
@@ -1116,29 +1101,12 @@ class Session:
     def _discard(self, batch: RejectedBatch, request: Request) -> None:
         if request.kind != m.SYNC:
             batch.add(request)
-            self._forget_replaced_statement(request)
-        elif self._can_follow(batch):
+            self.links.forget_replaced_statement(request)
+        elif self.links.can_follow(batch):
             self._move_to(Phase.TRACKING)
             self._end_rejected_batch(batch)
         else:
             self.terminate(make_fatal(batch.report))
-
-    def _forget_replaced_statement(self, request: Request) -> None:
-        """Drop the unnamed statement, as a failed Parse does. A later Bind must not run the previous text."""
-        if request.parses_unnamed:
-            self.exchange.requests.texts.pop(b"", None)
-            self.links.forget_unnamed()
-
-    def _can_follow(self, batch: RejectedBatch) -> bool:
-        """Return whether the session can be put into the state in which the client expects it after the error."""
-        must_detach = batch.status != self.exchange.queue.status
-        if (
-            must_detach
-            and self.server is not None
-            and (self.exchange.state.pins or self.links.may_have_unverified_state())
-        ):
-            return False
-        return batch.is_status_known
 
     def _end_rejected_batch(self, batch: RejectedBatch) -> None:
         if batch.status != self.exchange.queue.status:
@@ -1158,23 +1126,19 @@ class Session:
     def try_serve_stale(self, data: bytes) -> bool:
         stale_results = StaleResults(self.exchange, self.links, self.permits)
         is_needed = self.is_unblocked() and stale_results.is_needed() and not self.provisional_login
-        result = stale_results.find(data) if is_needed else None
-        if result is None:
+        response = stale_results.serve(data) if is_needed else None
+        if response is None:
             return False
-        self.links.record_bypassed_batch(result.batch)
         self.timer.request = data
-        self._deliver(result.response)
+        self._deliver(response)
         return True
 
     def _find_fallback(self, report: m.ErrorReport, request: Request) -> bytes | None:
         """Return a stale result, without ReadyForQuery, to send instead of ``report``."""
         if self.provisional_login or not (self.endpoint.stale_cache.is_enabled and StaleResults.may_replace(report)):
             return None
-        result = StaleResults(self.exchange, self.links, self.permits).find(request.with_following)
-        if result is None:
-            return None
-        self.links.record_bypassed_batch(result.batch)
-        return result.response[:-READY_BYTES]
+        response = StaleResults(self.exchange, self.links, self.permits).serve(request.with_following)
+        return None if response is None else response[:-READY_BYTES]
 
     # Confirm
 
@@ -1213,9 +1177,6 @@ class Session:
     def _release_withheld(self, server: ServerConnection, *, is_verified: bool) -> None:
         server.pause_reading(self.links.is_client_backlogged)
         self.process_server_data(self.delivery.take(Withholding.UNCONFIRMED), is_verified)
-
-    def choose_requirement(self) -> CommitRequirement | None:
-        return choose_requirement(self.exchange, self.links)
 
     def _finish_verification(self, server: ServerConnection, verified_bytes: int, is_durable: bool) -> None:
         if server is not self.server:
@@ -1336,7 +1297,7 @@ class Session:
         if (read := self._routed_read) is not None:
             confirmed = self._confirm_routed_read(read, output)
             if isinstance(confirmed, Restart):
-                self._record_standby_failure(read)
+                self._router.on_failed(read)
                 self.detach(DetachReason.RELEASED)
                 self.resend(confirmed)
                 return
@@ -1407,32 +1368,12 @@ class Session:
 
     def _record_response(self, output: bytes, *, is_pending: bool) -> None:
         """Record output that the client is about to receive."""
-        replies = self.exchange.replies
-        if replies.completed_count:
-            self.exchange.attempt.end()
-        self.exchange.attempt.record_response(output)
-        if self.exchange.result_recorder is not None:
-            self._record_result(self.exchange.result_recorder, output)
-        if self.exchange.record is not None and replies.became_idle:
-            self.exchange.record.clear()
-        elif self.exchange.record is not None and output and is_pending:
-            self.exchange.record.add_response(output, self.exchange.sent_s, time.monotonic())
+        self.exchange.record_response(output, is_pending=is_pending)
         if self.exchange.requests.commit_flags:
             self.report_opt_out()
-        if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
+        if self.exchange.replies.became_idle:  # the transaction's locks no longer keep the result types from changing
             self._mark_outdated()
         record_commit(self.exchange, self.links, self.delivery)
-
-    def start_recording_result(self) -> ResultRecorder | None:
-        return StaleResults(self.exchange, self.links, self.permits).start_recording(self.exchange.fast_batch)
-
-    def _record_result(self, recorder: ResultRecorder, output: bytes) -> None:
-        if not recorder.add(output):
-            self.exchange.result_recorder = None
-        elif self.exchange.replies.became_idle:
-            self.exchange.result_recorder = None
-            if recorder.has_single_result():
-                recorder.finish()
 
     # Release of the connection
 
@@ -1465,22 +1406,15 @@ class Session:
     def _release_standby(self, routed: RoutedWork) -> None:
         """Leave the standby if its work has ended, and terminate the session if it has left state there."""
         if self.exchange.queue.status == m.IN_FAILED_TRANSACTION:
-            self._record_standby_failure(routed)
+            self._router.on_failed(routed)
         if self.fast_path.has_batch or self.inspection or not self.exchange.queue.is_idle:
             return
-        if routed.text and self.read_router is not None:
-            self.read_router.on_read_answered(routed)
+        if routed.text:
+            self._router.on_read_answered(routed)
         self._admission_control.record_routed_end()
         self.detach(DetachReason.RELEASED)
         if self.exchange.state.pins:
             self.terminate(build_standby_state_error(sorted(self.exchange.state.pins)))
-
-    def _record_standby_failure(self, routed: RoutedWork) -> None:
-        assert self.read_router is not None
-        if routed.text:
-            self.read_router.on_read_failed(routed)
-        else:
-            self.read_router.transaction.record_failure()
 
     def mark_unused(self) -> None:
         """Start observing whether the client uses its server connection."""
@@ -1499,7 +1433,7 @@ class Session:
 
     def resend(self, restart: Restart) -> None:
         """Repeat work on the next connection, through all stages. The session has left the previous one."""
-        self.exchange.attempt.restart(restart.preamble, restart.earlier_loss)
+        self.exchange.attempt.restart(restart.preamble, restart.earlier_loss, restart.check)
         if restart.preamble:
             self.link.activity.clear()
             for sql in restart.preamble:
@@ -1510,7 +1444,6 @@ class Session:
         if restart.batch and self.exchange.record is not None:
             self.exchange.record.clear()
         if restart.check is not None:
-            self.exchange.attempt.require_check(restart.check)
             # In a task, so that other connections to the same server are known to be lost by then.
             self._start_wait(
                 Wait(
@@ -1585,7 +1518,7 @@ class Session:
         self.endpoint.record_lost_statement(server, self.permit)
         self.endpoint.counters.servers_lost += 1
         if self.link.routed is not None:
-            self._record_standby_failure(self.link.routed)
+            self._router.on_failed(self.link.routed)
         interruption = describe_loss(
             self.exchange,
             self.links,

@@ -7,7 +7,7 @@ timeout. It is served only for a complete `FastBatch`, never inside a transactio
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Final, NamedTuple
+from typing import Final
 
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.fast_batch import FastBatch
@@ -20,13 +20,6 @@ from holdfast.proxy.session.server_links import ServerLinks
 
 _UNAVAILABLE_SQLSTATES: Final = ("53", "57P03")
 """SQLSTATE prefixes of the rejections that a stale result may replace."""
-
-
-class StaleResult(NamedTuple):
-    """A batch and its cached response, which ends with ReadyForQuery."""
-
-    batch: FastBatch
-    response: bytes
 
 
 class StaleResults:
@@ -74,8 +67,8 @@ class StaleResults:
     def may_replace(report: m.ErrorReport) -> bool:
         return report.sqlstate.startswith(_UNAVAILABLE_SQLSTATES)
 
-    def find(self, data: bytes) -> StaleResult | None:
-        """Return the cached result for the batch in ``data``, if the session may receive it."""
+    def serve(self, data: bytes) -> bytes | None:
+        """Return the cached response that the client must receive for the batch in ``data``, with ReadyForQuery."""
         state = self._exchange.state
         response_queue = self._exchange.queue
         batch = FastBatch()
@@ -92,4 +85,6 @@ class StaleResults:
         if max_age_s is None or cache_key is None:
             return None
         result = self._links.endpoint.stale_cache.find(cache_key, max_age_s)
-        return None if result is None else StaleResult(batch, result)
+        if result is not None:
+            self._links.record_bypassed_batch(batch)
+        return result
