@@ -1,4 +1,5 @@
 """Breadth-first search and random walks over the states of a model, shared by the model checkers in this directory."""
+
 from __future__ import annotations
 
 import argparse
@@ -14,7 +15,7 @@ class Model(NamedTuple, Generic[S]):
 
     start: S
     steps: Callable[[S, str | None], Iterator[tuple[str, S]]]  # yields every (label, next state)
-    violation: Callable[[S, str | None], str]                  # empty if the invariants hold
+    violation: Callable[[S, str | None], str]  # empty if the invariants hold
 
 
 def build_parser(description: str | None, rules: dict[str, str]) -> argparse.ArgumentParser:
@@ -65,8 +66,10 @@ def check(a: argparse.Namespace, model: Model[S], requests: str) -> int:
         if len(seen) > a.limit:
             print(f"no violation in the first {len(seen)} states, breadth first (limit reached, scope not exhausted)")
             return 0
-    print(f"no violation: {len(seen)} states, every interleaving of {a.writes} writes, {a.elections} elections, "
-          f"{a.faults} faults, {requests}")
+    print(
+        f"no violation: {len(seen)} states, every interleaving of {a.writes} writes, {a.elections} elections, "
+        f"{a.faults} faults, {requests}"
+    )
     return 0
 
 

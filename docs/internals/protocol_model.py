@@ -31,6 +31,7 @@ the leader nor a synchronous standby has any longer is lost without a violation.
 difference. The rules verify-primary, verify-participant and verify-candidate select this scope themselves. Without
 --changes, a new primary then keeps k and lists all other nodes.
 """
+
 from __future__ import annotations
 
 import argparse
@@ -43,62 +44,63 @@ from model_search import Model, build_parser, run
 NODES = (0, 1, 2)
 NAMES = "ABC"
 DOWN, STANDBY, PRIMARY = "down", "standby", "primary"
-REBUILDING = "rebuilding"             # its rewind is unfinished, so it cannot join an election
-BARRIER = 0                           # the value of an epoch's first entry
+REBUILDING = "rebuilding"  # its rewind is unfinished, so it cannot join an election
+BARRIER = 0  # the value of an epoch's first entry
 
-Member = tuple[int, int]              # (node, incarnation of its data directory)
-Wal = tuple[tuple[int, int], ...]     # (epoch, value)
+Member = tuple[int, int]  # (node, incarnation of its data directory)
+Wal = tuple[tuple[int, int], ...]  # (epoch, value)
 
 
 class Node(NamedTuple):
     role: str
     wal: Wal
-    promised: int                     # highest epoch the agent has joined
-    upstream: int | None              # the node from which a standby streams
-    incarnation: int                  # a recreated data directory is a new member
-    epoch: int                        # the epoch a primary leads
-    members: frozenset[Member]        # synchronous_standby_names = 'ANY k (members)', as PostgreSQL has it now
+    promised: int  # highest epoch the agent has joined
+    upstream: int | None  # the node from which a standby streams
+    incarnation: int  # a recreated data directory is a new member
+    epoch: int  # the epoch a primary leads
+    members: frozenset[Member]  # synchronous_standby_names = 'ANY k (members)', as PostgreSQL has it now
     k: int
-    reports: tuple[Member, ...]       # per node: (incarnation, flushed length) as reported to this primary
-    open: bool                        # PostgreSQL may acknowledge commits (False: the barrier is set)
-    leased: bool                      # its agent holds the lease, and kills PostgreSQL when it ends
+    reports: tuple[Member, ...]  # per node: (incarnation, flushed length) as reported to this primary
+    open: bool  # PostgreSQL may acknowledge commits (False: the barrier is set)
+    leased: bool  # its agent holds the lease, and kills PostgreSQL when it ends
     stale: tuple[Member, ...] = ((0, 0),) * 3  # reports of stale connections that are still open
     known: frozenset[int] = frozenset()  # the nodes that a primary asks for grants, as of its last read of the DCS
     grants: frozenset[int] | None = None  # the nodes whose grants extend its lease beyond the record in the DCS
-    verified: bool = True             # its WAL is known not to have gone back in time
-    old_epoch: int = 0                # if unverified, the newest epoch in which it can have acted before its restart
+    verified: bool = True  # its WAL is known not to have gone back in time
+    old_epoch: int = 0  # if unverified, the newest epoch in which it can have acted before its restart
 
 
 class ClusterState(NamedTuple):
     """The cluster state, a compare-and-swap key in the DCS."""
+
     epoch: int
-    phase: str                        # serving | electing | promoting
+    phase: str  # serving | electing | promoting
     candidate: int | None
-    leader: Member                    # committed configuration: leader, its epoch, members, k
+    leader: Member  # committed configuration: leader, its epoch, members, k
     committed: int
     members: frozenset[Member]
     k: int
     participants: tuple[tuple[Member, Wal], ...]
     voters: frozenset[int] = frozenset(NODES)
-    changing: int | None = None       # the node that is being added or, if it is a voter, removed
+    changing: int | None = None  # the node that is being added or, if it is a voter, removed
     unverified: frozenset[Member] = frozenset()  # the participants that were unverified when they joined
-    sole_copy: bool = False           # created with one node, and k has been 0 ever since
+    sole_copy: bool = False  # created with one node, and k has been 0 ever since
 
 
 class State(NamedTuple):
     nodes: tuple[Node, ...]
     cluster: ClusterState
     acked: frozenset[tuple[int, int]]
-    partitioned: int | None           # a node that reaches neither its peers nor the DCS
+    partitioned: int | None  # a node that reaches neither its peers nor the DCS
     writes: int
     elections: int
     faults: int
     changes: int
-    stranded: bool = False            # WAL was discarded, and no election is possible without it
-    requests: int = 0                 # remaining requests to add or remove a node
-    extensions: int = 0               # remaining extensions of a lease by grants
+    stranded: bool = False  # WAL was discarded, and no election is possible without it
+    requests: int = 0  # remaining requests to add or remove a node
+    extensions: int = 0  # remaining extensions of a lease by grants
     released: frozenset[tuple[int, int]] = frozenset()  # the WAL that has left the cluster
-    rollbacks: int | None = None      # remaining rollbacks of a disk; None if the scope has none
+    rollbacks: int | None = None  # remaining rollbacks of a disk; None if the scope has none
     destroyed: frozenset[tuple[int, int]] = frozenset()  # the WAL whose last guaranteed copy a fault has removed
 
 
@@ -143,12 +145,24 @@ def initial(a: argparse.Namespace) -> State:
     if a.single:
         nodes = (primary._replace(leased=False), *[standby._replace(upstream=None)] * 2)
         cluster = cluster._replace(sole_copy=True)
-    return State(nodes, cluster, frozenset(), None, a.writes, a.elections, a.faults, a.changes,
-                 requests=a.members, extensions=min(a.members, 1), released=frozenset(boot), rollbacks=a.rollbacks or None)
+    return State(
+        nodes,
+        cluster,
+        frozenset(),
+        None,
+        a.writes,
+        a.elections,
+        a.faults,
+        a.changes,
+        requests=a.members,
+        extensions=min(a.members, 1),
+        released=frozenset(boot),
+        rollbacks=a.rollbacks or None,
+    )
 
 
 def put(s: State, i: int, **kw) -> tuple[Node, ...]:
-    return s.nodes[:i] + (s.nodes[i]._replace(**kw),) + s.nodes[i + 1:]
+    return s.nodes[:i] + (s.nodes[i]._replace(**kw),) + s.nodes[i + 1 :]
 
 
 def is_partitioned(s: State, i: int, j: int) -> bool:
@@ -205,7 +219,7 @@ def steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
     for label, after in protocol_steps(s, broken):
         for i, n in enumerate(after.nodes):
             if n.role == PRIMARY and n.wal[-1] not in after.released:
-                if new := frozenset(n.wal[:quorum_lsn(n, broken)]) - after.released:
+                if new := frozenset(n.wal[: quorum_lsn(n, broken)]) - after.released:
                     label += f"; {NAMES[i]} releases {sorted(new)} from the cluster"
                     after = after._replace(released=after.released | new)
         if after.rollbacks is not None and (after.rollbacks, after.faults) != (s.rollbacks, s.faults):
@@ -242,56 +256,82 @@ def protocol_steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
 def replication_and_clients(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
     n, me, by_name = s.nodes[i], NAMES[i], broken == "incarnation"
     if n.role == PRIMARY:
-        if s.writes:                  # includes sessions that bypass the proxy
+        if s.writes:  # includes sessions that bypass the proxy
             v = (n.epoch, 10 - s.writes)
             yield f"write {v} on {me}", s._replace(nodes=put(s, i, wal=n.wal + (v,)), writes=s.writes - 1)
         for at, e in enumerate(n.wal):
-            if (n.open and e[1] != BARRIER and e[0] == n.epoch and e not in s.acked
-                    and acknowledges(n, at + 1, by_name)):
+            if n.open and e[1] != BARRIER and e[0] == n.epoch and e not in s.acked and acknowledges(n, at + 1, by_name):
                 yield f"{me} acknowledges {e}", s._replace(acked=s.acked | {e})
-        for j in NODES:               # a flush report may arrive late, even after its sender joined an election
+        for j in NODES:  # a flush report may arrive late, even after its sender joined an election
             o = s.nodes[j]
             if j != i and not is_partitioned(s, i, j) and o.role not in (DOWN, REBUILDING):
                 reported = (o.incarnation, common(o.wal, n.wal))
                 if reported[0] > n.reports[j][0] or (reported[0] == n.reports[j][0] and reported[1] > n.reports[j][1]):
-                    yield f"{NAMES[j]} reports {reported[1]} to {me}", s._replace(
-                        nodes=put(s, i, reports=n.reports[:j] + (reported,) + n.reports[j + 1:]))
+                    yield (
+                        f"{NAMES[j]} reports {reported[1]} to {me}",
+                        s._replace(nodes=put(s, i, reports=n.reports[:j] + (reported,) + n.reports[j + 1 :])),
+                    )
                 # With the rule, the old connection ends first, which is equivalent to a late report.
                 if broken == "slot" and n.reports[j][1] and n.stale[j] != n.reports[j]:
-                    yield f"{NAMES[j]} reconnects to {me} while its stale connection remains", s._replace(
-                        nodes=put(s, i, stale=n.stale[:j] + (n.reports[j],) + n.stale[j + 1:]))
+                    yield (
+                        f"{NAMES[j]} reconnects to {me} while its stale connection remains",
+                        s._replace(nodes=put(s, i, stale=n.stale[:j] + (n.reports[j],) + n.stale[j + 1 :])),
+                    )
     elif n.role == STANDBY and n.upstream is not None and not is_partitioned(s, i, n.upstream):
         p = s.nodes[n.upstream]
-        if p.role == PRIMARY and len(n.wal) < len(p.wal) and p.wal[:len(n.wal)] == n.wal:
-            yield f"{me} receives from {NAMES[n.upstream]}", s._replace(nodes=put(s, i, wal=p.wal[:len(n.wal) + 1]))
+        if p.role == PRIMARY and len(n.wal) < len(p.wal) and p.wal[: len(n.wal)] == n.wal:
+            yield f"{me} receives from {NAMES[n.upstream]}", s._replace(nodes=put(s, i, wal=p.wal[: len(n.wal) + 1]))
 
 
 def faults(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
     n, me = s.nodes[i], NAMES[i]
     if s.faults and n.role not in (DOWN, REBUILDING):  # a crash does not change an unfinished rewind
-        yield f"{me} crashes", s._replace(nodes=put(s, i, role=DOWN, upstream=None, open=False, leased=False), faults=s.faults - 1)
+        yield (
+            f"{me} crashes",
+            s._replace(nodes=put(s, i, role=DOWN, upstream=None, open=False, leased=False), faults=s.faults - 1),
+        )
     if n.leased:
-        yield f"{me}'s lease ends, and it is killed", s._replace(
-            nodes=put(s, i, role=DOWN, upstream=None, open=False, leased=False))
+        yield (
+            f"{me}'s lease ends, and it is killed",
+            s._replace(nodes=put(s, i, role=DOWN, upstream=None, open=False, leased=False)),
+        )
     if s.faults and s.partitioned is None:
         yield f"{me} is partitioned", s._replace(partitioned=i, faults=s.faults - 1)
     if n.role == DOWN:
-        yield f"{me} restarts as a standby without an upstream", s._replace(nodes=put(s, i, role=STANDBY, upstream=None))
+        yield (
+            f"{me} restarts as a standby without an upstream",
+            s._replace(nodes=put(s, i, role=STANDBY, upstream=None)),
+        )
         if s.rollbacks is not None:
             yield f"{me} restarts together with its agent", reboot(s, i, n.wal)
         if s.faults:
             inc = n.incarnation + (broken != "incarnation")
-            yield f"{me} loses its disk and comes back empty", s._replace(
-                nodes=put(s, i, role=STANDBY, upstream=None, wal=((1, BARRIER),), promised=0, incarnation=inc),
-                faults=s.faults - 1)
+            yield (
+                f"{me} loses its disk and comes back empty",
+                s._replace(
+                    nodes=put(s, i, role=STANDBY, upstream=None, wal=((1, BARRIER),), promised=0, incarnation=inc),
+                    faults=s.faults - 1,
+                ),
+            )
 
 
 def reboot(s: State, i: int, wal: Wal) -> State:
     """Restart a node with this WAL. Its agent reads the cluster state before it acts, and so recovers its promise."""
     r = s.cluster
     may_join = r.phase == "electing" and all(m[0] != i for m, _ in r.participants)
-    return s._replace(nodes=put(s, i, role=STANDBY, upstream=None, open=False, leased=False, wal=wal, verified=False,
-                                old_epoch=r.epoch - may_join))
+    return s._replace(
+        nodes=put(
+            s,
+            i,
+            role=STANDBY,
+            upstream=None,
+            open=False,
+            leased=False,
+            wal=wal,
+            verified=False,
+            old_epoch=r.epoch - may_join,
+        )
+    )
 
 
 def rollbacks(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
@@ -318,8 +358,10 @@ def rollbacks(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State
             yield f"{me} is verified by comparison", verified
         elif r.phase == "serving" and (has_most or broken == "verify-primary"):
             reports = tuple((o.incarnation, 0) for o in s.nodes)
-            yield f"{me} continues epoch {r.epoch}", verified._replace(
-                nodes=put(verified, i, role=PRIMARY, reports=reports, members=r.members, k=r.k))
+            yield (
+                f"{me} continues epoch {r.epoch}",
+                verified._replace(nodes=put(verified, i, role=PRIMARY, reports=reports, members=r.members, k=r.k)),
+            )
 
 
 def end(wal: Wal) -> tuple[int, int]:
@@ -355,17 +397,31 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
     n, me, r = s.nodes[i], NAMES[i], s.cluster
     by_name = broken == "incarnation"
     if s.elections and not (r.phase == "electing" and not r.participants):
-        yield f"{me} opens epoch {r.epoch + 1}", s._replace(
-            cluster=r._replace(epoch=r.epoch + 1, phase="electing", candidate=None, participants=(), unverified=frozenset()),
-            elections=s.elections - 1)
+        yield (
+            f"{me} opens epoch {r.epoch + 1}",
+            s._replace(
+                cluster=r._replace(
+                    epoch=r.epoch + 1, phase="electing", candidate=None, participants=(), unverified=frozenset()
+                ),
+                elections=s.elections - 1,
+            ),
+        )
     if s.elections and r.phase == "serving" and r.leader == (i, n.incarnation) and n.open and n.epoch == r.epoch:
         for j in NODES:  # a switchover: the primary shuts down and names a standby that has all of its WAL
-            if j in r.voters - {i} and not is_partitioned(s, i, j) and s.nodes[j].role == STANDBY and (
-                    s.nodes[j].wal == n.wal or broken == "successor"):
-                yield f"{me} stops, and names {NAMES[j]} in epoch {r.epoch + 1}", s._replace(
-                    nodes=put(s, i, role=STANDBY, upstream=None, open=False, leased=False),
-                    cluster=r._replace(epoch=r.epoch + 1, phase="promoting", candidate=j, participants=()),
-                    elections=s.elections - 1)
+            if (
+                j in r.voters - {i}
+                and not is_partitioned(s, i, j)
+                and s.nodes[j].role == STANDBY
+                and (s.nodes[j].wal == n.wal or broken == "successor")
+            ):
+                yield (
+                    f"{me} stops, and names {NAMES[j]} in epoch {r.epoch + 1}",
+                    s._replace(
+                        nodes=put(s, i, role=STANDBY, upstream=None, open=False, leased=False),
+                        cluster=r._replace(epoch=r.epoch + 1, phase="promoting", candidate=j, participants=()),
+                        elections=s.elections - 1,
+                    ),
+                )
     if r.phase == "promoting" and n.promised < r.epoch and n.role == STANDBY:
         yield f"{me} promises epoch {r.epoch}", s._replace(nodes=put(s, i, promised=r.epoch, upstream=None))
     has_granted = any(p.leased and i in (p.grants or ()) for p in s.nodes)
@@ -374,10 +430,16 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
         if broken != "revoke-first":
             kw["upstream"] = None
         unverified = set() if n.verified or broken == "verify-participant" else {(i, n.incarnation)}
-        yield f"{me} joins the election of epoch {r.epoch}", s._replace(
-            nodes=put(s, i, **kw),
-            cluster=r._replace(participants=tuple(sorted(r.participants + (((i, n.incarnation), n.wal),))),
-                               unverified=r.unverified | unverified))
+        yield (
+            f"{me} joins the election of epoch {r.epoch}",
+            s._replace(
+                nodes=put(s, i, **kw),
+                cluster=r._replace(
+                    participants=tuple(sorted(r.participants + (((i, n.incarnation), n.wal),))),
+                    unverified=r.unverified | unverified,
+                ),
+            ),
+        )
     if r.phase == "electing" and r.participants and i == r.participants[0][0][0]:
         wal_by_member = dict(r.participants)
         enough = vouch(r, set(wal_by_member)) or (by_name and r.leader[0] in {m for m, _ in wal_by_member})
@@ -390,28 +452,60 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
             for w in wal_by_member if broken == "best-log" or not enough else choices(r, wal_by_member):
                 if s.nodes[w[0]].incarnation == w[1]:
                     lost = frozenset() if enough or r.sole_copy else (s.acked | s.released) - set(s.nodes[w[0]].wal)
-                    yield f"epoch {r.epoch}: {NAMES[w[0]]} is chosen" + f", losing {sorted(lost)}" * bool(lost), s._replace(
-                        acked=s.acked - lost, released=s.released - lost,
-                        cluster=r._replace(phase="promoting", candidate=w[0]))
+                    yield (
+                        f"epoch {r.epoch}: {NAMES[w[0]]} is chosen" + f", losing {sorted(lost)}" * bool(lost),
+                        s._replace(
+                            acked=s.acked - lost,
+                            released=s.released - lost,
+                            cluster=r._replace(phase="promoting", candidate=w[0]),
+                        ),
+                    )
     if r.phase == "promoting" and r.candidate == i and n.promised == r.epoch and n.verified:
         if n.role == STANDBY:
             for members, k in configurations(s, i):
                 wal = n.wal + ((r.epoch, BARRIER),)
                 reports = tuple((s.nodes[j].incarnation, len(wal) if j == i else 0) for j in NODES)
-                kw = dict(role=PRIMARY, epoch=r.epoch, upstream=None, wal=wal, members=members, k=k, reports=reports,
-                          stale=((0, 0),) * 3, open=broken == "closed-until-serving", known=r.voters, grants=None)
+                kw = dict(
+                    role=PRIMARY,
+                    epoch=r.epoch,
+                    upstream=None,
+                    wal=wal,
+                    members=members,
+                    k=k,
+                    reports=reports,
+                    stale=((0, 0),) * 3,
+                    open=broken == "closed-until-serving",
+                    known=r.voters,
+                    grants=None,
+                )
                 cluster = r
                 if broken == "barrier":
                     kw["open"] = True
-                    cluster = r._replace(phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=members, k=k)
-                yield f"{me} promotes in epoch {r.epoch} with {show(members, k)}", s._replace(
-                    nodes=put(s, i, **kw), cluster=cluster)
+                    cluster = r._replace(
+                        phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=members, k=k
+                    )
+                yield (
+                    f"{me} promotes in epoch {r.epoch} with {show(members, k)}",
+                    s._replace(nodes=put(s, i, **kw), cluster=cluster),
+                )
         elif n.role == PRIMARY and n.epoch == r.epoch:
             at = n.wal.index((r.epoch, BARRIER)) + 1
             if covered(n, n.members, n.k, at, by_name) and is_former_primary_fenced(s):
-                yield f"{me} commits {show(n.members, n.k)}", s._replace(cluster=r._replace(
-                    phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=n.members, k=n.k))
-    if r.phase == "serving" and r.leader == (i, n.incarnation) and n.role == PRIMARY and n.epoch == r.epoch and not n.open:
+                yield (
+                    f"{me} commits {show(n.members, n.k)}",
+                    s._replace(
+                        cluster=r._replace(
+                            phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=n.members, k=n.k
+                        )
+                    ),
+                )
+    if (
+        r.phase == "serving"
+        and r.leader == (i, n.incarnation)
+        and n.role == PRIMARY
+        and n.epoch == r.epoch
+        and not n.open
+    ):
         for leased in {n.leased, True}:
             if leased or r.sole_copy or broken == "lease-first" or (n.k and r.k):
                 how = "with the lease " if leased else ""
@@ -442,19 +536,41 @@ def joining(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]
         leads = p.role == PRIMARY and p.epoch == r.epoch and n.upstream != lead
         discards_wal = r.phase == "promoting" and rewinds
         if leads and discards_wal and (broken == "log-kept" or enough_without(s, lead, i)):
-            after = s._replace(nodes=put(
-                s, i, role=REBUILDING, open=False, leased=False, upstream=None, promised=r.epoch,
-                incarnation=n.incarnation + (broken != "incarnation")))
+            after = s._replace(
+                nodes=put(
+                    s,
+                    i,
+                    role=REBUILDING,
+                    open=False,
+                    leased=False,
+                    upstream=None,
+                    promised=r.epoch,
+                    incarnation=n.incarnation + (broken != "incarnation"),
+                )
+            )
             after = after._replace(stranded=can_elect(s) and not can_elect(after))
             yield f"{me} begins to rewind for {NAMES[lead]} in epoch {r.epoch}", after
         if leads and not discards_wal:
-            yield f"{me} joins {NAMES[lead]} in epoch {r.epoch}", s._replace(nodes=put(
-                s, i, role=STANDBY, open=False, leased=False, upstream=lead, promised=r.epoch, wal=n.wal[:shared],
-                incarnation=n.incarnation + (rewinds and broken != "incarnation")))
+            yield (
+                f"{me} joins {NAMES[lead]} in epoch {r.epoch}",
+                s._replace(
+                    nodes=put(
+                        s,
+                        i,
+                        role=STANDBY,
+                        open=False,
+                        leased=False,
+                        upstream=lead,
+                        promised=r.epoch,
+                        wal=n.wal[:shared],
+                        incarnation=n.incarnation + (rewinds and broken != "incarnation"),
+                    )
+                ),
+            )
     if broken == "promise" and n.role == STANDBY and n.upstream is None:
         for j in NODES:
             p = s.nodes[j]
-            if j != i and p.role == PRIMARY and not is_partitioned(s, i, j) and p.wal[:len(n.wal)] == n.wal:
+            if j != i and p.role == PRIMARY and not is_partitioned(s, i, j) and p.wal[: len(n.wal)] == n.wal:
                 yield f"{me} streams from {NAMES[j]} again", s._replace(nodes=put(s, i, upstream=j))
 
 
@@ -464,8 +580,12 @@ def rebuilding(s: State, i: int) -> Iterator[tuple[str, State]]:
     if lead is not None and lead != i and not is_partitioned(s, i, lead):
         p = s.nodes[lead]
         if p.role == PRIMARY and p.epoch == r.epoch:
-            yield f"{NAMES[i]} is a copy of {NAMES[lead]} in epoch {r.epoch}", s._replace(nodes=put(
-                s, i, role=STANDBY, upstream=lead, promised=r.epoch, wal=n.wal[:common(n.wal, p.wal)]))
+            yield (
+                f"{NAMES[i]} is a copy of {NAMES[lead]} in epoch {r.epoch}",
+                s._replace(
+                    nodes=put(s, i, role=STANDBY, upstream=lead, promised=r.epoch, wal=n.wal[: common(n.wal, p.wal)])
+                ),
+            )
 
 
 def enough_without(s: State, candidate: int, i: int) -> bool:
@@ -500,16 +620,20 @@ def reconfiguration(s: State, i: int, broken: str | None) -> Iterator[tuple[str,
     for members, k in configurations(s, i):
         if not (k or n.leased or r.sole_copy or broken == "lease-first"):
             continue
-        if n.open and (members, k) != (n.members, n.k) and (
-                broken == "implied" or implies(members, k, r.members, r.k)):
-            yield f"{me} sets {show(members, k)}", s._replace(
-                nodes=put(s, i, members=members, k=k), changes=s.changes - 1)
+        if n.open and (members, k) != (n.members, n.k) and (broken == "implied" or implies(members, k, r.members, r.k)):
+            yield (
+                f"{me} sets {show(members, k)}",
+                s._replace(nodes=put(s, i, members=members, k=k), changes=s.changes - 1),
+            )
         loosens = implies(r.members, r.k, members, k)  # behind the barrier, PostgreSQL implies any quorum
         legal = implies(n.members, n.k, members, k) and (
-            broken == "caught-up" or loosens or covered(n, members, k, len(n.wal), by_name))
+            broken == "caught-up" or loosens or covered(n, members, k, len(n.wal), by_name)
+        )
         if (members, k) != (r.members, r.k) and (legal if n.open else loosens):
-            yield f"the cluster state changes to {show(members, k)}", s._replace(
-                cluster=r._replace(members=members, k=k), changes=s.changes - 1)
+            yield (
+                f"the cluster state changes to {show(members, k)}",
+                s._replace(cluster=r._replace(members=members, k=k), changes=s.changes - 1),
+            )
 
 
 def lease_grants(s: State, i: int) -> Iterator[tuple[str, State]]:
@@ -517,8 +641,10 @@ def lease_grants(s: State, i: int) -> Iterator[tuple[str, State]]:
     n = s.nodes[i]
     asked = n.known - {i}
     if s.extensions and n.leased and all(s.nodes[j].promised <= n.epoch for j in asked):
-        yield f"{NAMES[i]} extends its lease by grants from {[NAMES[j] for j in sorted(asked)]}", s._replace(
-            nodes=put(s, i, grants=asked), extensions=s.extensions - 1)
+        yield (
+            f"{NAMES[i]} extends its lease by grants from {[NAMES[j] for j in sorted(asked)]}",
+            s._replace(nodes=put(s, i, grants=asked), extensions=s.extensions - 1),
+        )
 
 
 def survives_leader_loss(s: State) -> bool:
@@ -534,18 +660,24 @@ def membership(s: State, i: int, broken: str | None) -> Iterator[tuple[str, Stat
     if j is None:
         for j in NODES if s.requests else ():
             if j != i:
-                yield f"the operator asks to {'remove' if j in r.voters else 'add'} {NAMES[j]}", s._replace(
-                    cluster=r._replace(changing=j), requests=s.requests - 1)
+                yield (
+                    f"the operator asks to {'remove' if j in r.voters else 'add'} {NAMES[j]}",
+                    s._replace(cluster=r._replace(changing=j), requests=s.requests - 1),
+                )
     elif j == i:
         yield f"the removal of {me} is cancelled", s._replace(cluster=r._replace(changing=None))
     elif j not in r.voters and (j in n.known or broken == "ask-joining"):
         grants = n.grants if n.grants is None or broken == "admit-granted" else n.grants | {j}
-        yield f"{NAMES[j]} becomes a voter", s._replace(
-            nodes=put(s, i, grants=grants), cluster=r._replace(voters=r.voters | {j}, changing=None))
+        yield (
+            f"{NAMES[j]} becomes a voter",
+            s._replace(nodes=put(s, i, grants=grants), cluster=r._replace(voters=r.voters | {j}, changing=None)),
+        )
     elif j in r.voters and (broken == "quorum-first" or all(m != j for m, _ in r.members | n.members)):
         after = s._replace(nodes=put(s, j, upstream=None), cluster=r._replace(voters=r.voters - {j}, changing=None))
-        yield f"{NAMES[j]} leaves the voters", after._replace(
-            stranded=survives_leader_loss(s) and not survives_leader_loss(after))
+        yield (
+            f"{NAMES[j]} leaves the voters",
+            after._replace(stranded=survives_leader_loss(s) and not survives_leader_loss(after)),
+        )
     if n.known != (known := r.voters | {r.changing} - {None}):
         yield f"{me} reads the voters", s._replace(nodes=put(s, i, known=known))
 
@@ -553,8 +685,9 @@ def membership(s: State, i: int, broken: str | None) -> Iterator[tuple[str, Stat
 def violated(s: State) -> bool:
     r = s.cluster
     lead = s.nodes[r.leader[0]]
-    serves = (r.phase == "serving" and lead.role == PRIMARY and lead.epoch == r.committed
-              and lead.incarnation == r.leader[1])
+    serves = (
+        r.phase == "serving" and lead.role == PRIMARY and lead.epoch == r.committed and lead.incarnation == r.leader[1]
+    )
     return s.stranded or (serves and not (s.acked | s.released) - s.destroyed <= set(lead.wal))
 
 

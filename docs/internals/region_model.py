@@ -21,6 +21,7 @@ promotion is recorded and the regions can reach each other. --forced drops the l
 without fencing. The first invariant is then false and is not checked: both regions acknowledge commits until they
 reconnect, and those of the lower term are only listed. The others still hold.
 """
+
 from __future__ import annotations
 
 import argparse
@@ -32,7 +33,7 @@ from protocol_model import BARRIER, Wal
 
 SITES = ("east", "west")
 STOPPED, CLOSED, OPEN = "stopped", "behind the barrier", "open"
-OFF = "off"                           # the fencing command has stopped the whole region, with its agents
+OFF = "off"  # the fencing command has stopped the whole region, with its agents
 
 RULES = {
     "relay-quorum-lsn": "the relay receives WAL only up to the quorum LSN of the primary region",
@@ -66,6 +67,7 @@ FORCED_RULES = ("higher-term", "term-order")  # only --force leaves two regions 
 
 class Report(NamedTuple):
     """The part of its cluster state that a region shows to the other."""
+
     term: int
     epoch: int
     final: Wal | None
@@ -73,13 +75,14 @@ class Report(NamedTuple):
 
 class Region(NamedTuple):
     """A cluster, reduced to its leader and one node that stands for the quorum. The model above justifies that."""
+
     term: int
     epoch: int
-    server: str                       # the state of the primary; STOPPED in a standby region
-    wal: Wal                          # of the primary or the relay
-    copy: Wal                         # of the other node
+    server: str  # the state of the primary; STOPPED in a standby region
+    wal: Wal  # of the primary or the relay
+    copy: Wal  # of the other node
     switching: bool = False
-    final: Wal | None = None          # recorded with the demotion of a planned move
+    final: Wal | None = None  # recorded with the demotion of a planned move
     fenced: bool = False
     may_rewind: bool = False
     reports: frozenset[Report] = frozenset()  # earlier reports, which an agent without its DCS may still send
@@ -98,7 +101,7 @@ class Pair(NamedTuple):
     acked: frozenset[tuple[int, int]] = frozenset()
     listed: frozenset[tuple[int, int]] = frozenset()
     timelines: frozenset[int] = frozenset()
-    violation: str = ""               # set by a step that is itself a violation
+    violation: str = ""  # set by a step that is itself a violation
 
 
 PairSteps = Iterator[tuple[str, Pair]]
@@ -123,7 +126,7 @@ def report_of(r: Region) -> Report:
 
 
 def is_prefix(a: Wal, b: Wal) -> bool:
-    return b[:len(a)] == a
+    return b[: len(a)] == a
 
 
 def missed_rejoin(r: Region) -> bool:
@@ -162,8 +165,19 @@ def promote(s: Pair, i: int, term: int, wal: Wal, copy: Wal, broken: str | None)
         epoch = round_up(i, epoch)
     if epoch in s.timelines or epoch <= wal[-1][0]:
         s = s._replace(violation=f"timeline {epoch} is used twice, or is not above its parent")
-    return change(s._replace(timelines=s.timelines | {epoch}), i, term=term, epoch=epoch, server=CLOSED, copy=copy,
-                  wal=wal + ((epoch, BARRIER),), switching=False, final=None, fenced=False, may_rewind=False)
+    return change(
+        s._replace(timelines=s.timelines | {epoch}),
+        i,
+        term=term,
+        epoch=epoch,
+        server=CLOSED,
+        copy=copy,
+        wal=wal + ((epoch, BARRIER),),
+        switching=False,
+        final=None,
+        fenced=False,
+        may_rewind=False,
+    )
 
 
 def primary_region(s: Pair, i: int, broken: str | None) -> PairSteps:
@@ -172,14 +186,18 @@ def primary_region(s: Pair, i: int, broken: str | None) -> PairSteps:
         v = (r.epoch, 10 - s.writes)
         yield f"write {v} in {me}", change(s._replace(writes=s.writes - 1), i, wal=r.wal + (v,))
     if r.server == STOPPED:
-        yield f"{me} {'cancels the move and ' * r.switching}starts its primary", change(
-            s, i, server=CLOSED, switching=False)
+        yield (
+            f"{me} {'cancels the move and ' * r.switching}starts its primary",
+            change(s, i, server=CLOSED, switching=False),
+        )
         if r.copy != r.wal:
             yield f"{me}'s quorum receives the final WAL", change(s, i, copy=r.wal)
     elif r.copy != r.wal or r.server == CLOSED:
         commits = {e for e in r.wal if e[1] != BARRIER}
-        yield f"{me}'s quorum confirms {r.wal[-1]}", change(
-            s._replace(acked=s.acked | commits), i, copy=r.wal, server=OPEN, required=r.required | commits)
+        yield (
+            f"{me}'s quorum confirms {r.wal[-1]}",
+            change(s._replace(acked=s.acked | commits), i, copy=r.wal, server=OPEN, required=r.required | commits),
+        )
     if s.elections:
         after = promote(s._replace(elections=s.elections - 1), i, r.term, r.copy, r.copy, broken)
         follows = o.term == r.term and not o.fenced and not o.may_rewind and (r.server == OPEN or r.switching)
@@ -187,8 +205,10 @@ def primary_region(s: Pair, i: int, broken: str | None) -> PairSteps:
             after = after._replace(violation="a failover leaves the standby region diverged")
         yield f"{me} fails over to epoch {after.regions[i].epoch}", after
     if s.moves and r.server == OPEN and o.term == r.term and not o.fenced and s.promoting is None:
-        yield f"{me} stops its primary for a move", change(
-            s._replace(moves=s.moves - 1), i, server=STOPPED, switching=True)
+        yield (
+            f"{me} stops its primary for a move",
+            change(s._replace(moves=s.moves - 1), i, server=STOPPED, switching=True),
+        )
     if r.switching and (r.copy == r.wal or broken == "final-quorum"):
         yield f"{me} records its demotion", change(s, i, term=r.term + 1, switching=False, final=r.wal)
 
@@ -211,8 +231,10 @@ def standby_region(s: Pair, i: int, broken: str | None) -> PairSteps:
         after = change(after, i, wal=o.wal, copy=o.wal, epoch=o.epoch if broken == "epoch-kept" else r.epoch)
         yield f"{me} discards {sorted(divergent)} and copies the primary", after
         if s.faults and not is_prefix(r.copy, o.wal):
-            yield f"{me}'s relay copies the primary while the other node is down", change(
-                after._replace(faults=s.faults - 1), i, copy=r.copy)
+            yield (
+                f"{me}'s relay copies the primary while the other node is down",
+                change(after._replace(faults=s.faults - 1), i, copy=r.copy),
+            )
     if r.fenced:
         return
     if has_upstream and not is_diverged:
@@ -230,8 +252,10 @@ def standby_region(s: Pair, i: int, broken: str | None) -> PairSteps:
         yield f"{me} changes its relay without an epoch", change(after, i, wal=r.copy, copy=r.wal)
         yield f"{me} loses its relay's disk", change(after, i, wal=r.copy)
     if broken == "operator-only" and s.promotions:
-        yield f"{me} gets no response, and promotes itself", promote_unplanned(
-            s._replace(promotions=s.promotions - 1), i, r.term + 1, broken)
+        yield (
+            f"{me} gets no response, and promotes itself",
+            promote_unplanned(s._replace(promotions=s.promotions - 1), i, r.term + 1, broken),
+        )
     if o.switching and broken == "demote-first":
         yield from completing_move(s, i, Report(o.term + 1, o.epoch, o.wal), broken)
     if o.switching and broken == "fetch-demoted" and not is_diverged:
@@ -291,7 +315,10 @@ def promote_command(s: Pair, broken: str | None) -> PairSteps:
         o, other, term = s.regions[1 - i], SITES[1 - i], r.term + 1
         after = s._replace(promotions=s.promotions - 1)
         if s.forced or broken == "fence-first":
-            yield f"{SITES[i]} is promoted in term {term + 2} without fencing", promote_unplanned(after, i, term, broken)
+            yield (
+                f"{SITES[i]} is promoted in term {term + 2} without fencing",
+                promote_unplanned(after, i, term, broken),
+            )
         yield f"the fencing command stops {other}", change(after._replace(promoting=(i, term)), 1 - i, server=OFF)
         if o.server != OFF:
             term = round_up(i, max(term, o.term))
@@ -299,8 +326,10 @@ def promote_command(s: Pair, broken: str | None) -> PairSteps:
             if broken == "fence-recorded" or (broken == "fence-standby" and o.term % 2 == i):
                 yield f"{other} stops without recording term {term}", change(after, 1 - i, server=STOPPED)
             else:
-                yield f"{other} records a fence in term {term}", change(
-                    after, 1 - i, term=term, fenced=True, switching=False, final=None)
+                yield (
+                    f"{other} records a fence in term {term}",
+                    change(after, 1 - i, term=term, fenced=True, switching=False, final=None),
+                )
 
 
 def promote_unplanned(s: Pair, i: int, term: int, broken: str | None) -> Pair:

@@ -220,6 +220,24 @@ class ProxyClient(asyncio.Protocol):
         self._buffer += data
         self._wake()
 
+    def eof_received(self) -> bool:
+        """Return whether the connection stays open, because PostgreSQL would still answer the client's requests."""
+        session = self.session
+        if not isinstance(session, Session) or not session.end_input():
+            return False
+        waiting_since_s = session.waiting_since_s or session.exchange.sent_s
+        delay_s = waiting_since_s + ProxyTimeouts.closed_client_grace_ms / 1000 - time.monotonic()
+        self._endpoint.reactor.loop.call_later(delay_s, self._probe, session)
+        return True
+
+    def _probe(self, session: Session) -> None:
+        """Find out whether the client has closed its socket, or only its sending side. Only output can tell."""
+        if isinstance(self._transport, SocketTransport) and not session.is_closed:
+            session.probe_client()
+            self._transport.socket.watch_for_reset()
+            interval_s = ProxyTimeouts.closed_client_probe_interval_ms / 1000
+            self._endpoint.reactor.loop.call_later(interval_s, self._probe, session)
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
         self._wake()
@@ -261,9 +279,13 @@ class ProxyClient(asyncio.Protocol):
     def build_identity(self, login: StartupMessage) -> ClientIdentity:
         return ClientIdentity(login.user, login.database, login.parameters.get(_APPLICATION_NAME, ""), self._address)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes, original: list[bytes] | None = None) -> None:
+        """Send ``data``, or the pieces of the ``original`` for which it stands."""
         if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(data)
+            if original is None:
+                self._transport.write(data)
+            else:
+                self._transport.writelines(original)
             if self.timer is not None:
                 self.timer.scan(data, time.monotonic())
 

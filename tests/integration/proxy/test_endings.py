@@ -1,7 +1,8 @@
-"""A client that sends Terminate at any point of a pipeline gets what it would get on a direct connection."""
+"""A client that ends its input at any point of a pipeline gets what it would get on a direct connection."""
 
 from __future__ import annotations
 
+import contextlib
 import random
 
 import pytest
@@ -19,6 +20,8 @@ INSERT = "insert into notes values (1)"
 COPY = "copy notes from stdin"
 ROW = m.message(m.COPY_DATA, b"2\n")
 COPY_DONE = m.message(m.COPY_DONE)
+PROBE = ("S", b"server_encoding\0UTF8\0")
+ENDINGS = (m.TERMINATE_MESSAGE, b"", m.query(INSERT)[:-3], m.query(INSERT + " " * 100_000)[:-3])
 BATCHES = (
     [m.query(INSERT)],
     [m.query("begin")],
@@ -33,26 +36,30 @@ BATCHES = (
 )
 
 
-async def leave(trio: ThreeNodeCluster, port: int, messages: list[bytes]) -> tuple[Response, object]:
-    """Return all responses to the messages and Terminate, and the rows that they have committed."""
+async def leave(trio: ThreeNodeCluster, port: int, messages: list[bytes], ending: bytes) -> tuple[Response, object]:
+    """Return all responses to the messages, and the committed rows. Unless it is Terminate, EOF follows ``ending``."""
     primary = trio.servers[0]
     primary.query("drop table if exists notes; create table notes (n int)", "app")
     client = await trio.connect(port, application_name="leaving")
-    client.writer.write(b"".join(messages) + m.TERMINATE_MESSAGE)
+    client.writer.write(b"".join(messages) + ending)
+    if ending != m.TERMINATE_MESSAGE:
+        with contextlib.suppress(OSError):  # PostgreSQL closes the connection at once for a Query during COPY
+            client.writer.write_eof()
     response: Response = []
     while ("closed", None) not in response:
         response += await client.read()
     client.writer.close()
     busy = "select pid from pg_stat_activity where application_name = 'leaving' and state <> 'idle'"
     await until(lambda: not primary.query(busy))
+    response = [message for message in response if message != PROBE]
     return response[:-1], primary.query("select n from notes order by n", "app")
 
 
-async def compare(trio: ThreeNodeCluster, messages: list[bytes]) -> None:
-    expected, expected_rows = await leave(trio, trio.servers[0].port, messages)
-    response, rows = await leave(trio, 0, messages)
+async def compare(trio: ThreeNodeCluster, messages: list[bytes], ending: bytes) -> None:
+    expected, expected_rows = await leave(trio, trio.servers[0].port, messages, ending)
+    response, rows = await leave(trio, 0, messages, ending)
     if ("G", b"\0\0\1\0\0") in expected and messages[-1] in (m.query(COPY), ROW):
-        expected = [message for message in expected if message[0] != "E" or message[1]["C"] != b"08P01"]
+        expected = [message for message in expected if message[0] != "E" or message[1]["C"][:2] != b"08"]
     assert rows == expected_rows, messages
     assert response[: len(expected)] == expected, messages
     # Whether PostgreSQL has sent the responses of an open batch depends on its buffer.
@@ -60,14 +67,18 @@ async def compare(trio: ThreeNodeCluster, messages: list[bytes]) -> None:
 
 
 async def test_all_statements_before_terminate_are_executed_and_answered(trio: ThreeNodeCluster) -> None:
-    response, rows = await leave(trio, 0, [m.query(INSERT)] * 50)
+    response, rows = await leave(trio, 0, [m.query(INSERT)] * 50, m.TERMINATE_MESSAGE)
     assert response.count(("C", b"INSERT 0 1\0")) == 50
     assert rows == [(1,)] * 50
 
 
-@pytest.mark.parametrize("seed", range(4))
-async def test_terminate_after_any_message_ends_like_a_direct_connection(trio: ThreeNodeCluster, seed: int) -> None:
+async def test_client_that_has_ended_its_input_gets_a_late_response(trio: ThreeNodeCluster) -> None:
+    await compare(trio, [m.query("select pg_sleep(1.5)"), m.query(INSERT)], b"")
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_input_that_ends_after_any_message_ends_like_a_direct_one(trio: ThreeNodeCluster, seed: int) -> None:
     batches = random.Random(seed).sample(BATCHES, 6)
     messages = [message for batch in batches for message in batch]
     for count in range(1, len(messages) + 1):
-        await compare(trio, messages[:count])
+        await compare(trio, messages[:count], ENDINGS[seed % len(ENDINGS)])

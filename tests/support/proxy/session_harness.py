@@ -338,6 +338,9 @@ class SessionHarness:
 
     def set_lease_valid(self, fresh: bool) -> None:
         """Renew the read lease, or let it expire."""
+        pool = self.session.pool
+        if fresh and not self.lease.is_valid() and self.session._waiter is not None and pool is not None and pool.idle:
+            self.session.track_messages()  # the general path would take the idle connection in a task, which cannot run
         self.lease.expires_s = math.inf if fresh else -math.inf
         if fresh:
             self.session.reroute()

@@ -420,6 +420,10 @@ class ProxyTimeouts:
     """Time for an agent to attribute a crash to a backend, before its read is retried without a failover."""
     max_replay_execution_ms: ClassVar[int] = 5000
     """Longest execution time of a transaction that is replayed, and of its replay."""
+    closed_client_grace_ms: ClassVar[int] = 100
+    """Time from a request in which it proceeds although its client has closed the connection without waiting."""
+    closed_client_probe_interval_ms: ClassVar[int] = 1000
+    """Pause between the checks whether a client that has ended its input still receives."""
     lost_client_timeout_ms: ClassVar[int] = 9000
     """Time in which a client's host must answer after a replay. Otherwise the transaction is rolled back."""
     effect_cache_ms: ClassVar[int] = 2000

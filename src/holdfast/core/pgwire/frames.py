@@ -60,6 +60,11 @@ class FrameDecoder:
         return len(self._buffer)
 
     @property
+    def incomplete_size_bytes(self) -> int:
+        """The size of the message whose beginning `feed` has buffered; 0 if there is none or more was added since."""
+        return self._needed_bytes if self._buffer else 0
+
+    @property
     def next_kind(self) -> int | None:
         """The type of the message with which the buffered data begins, if any."""
         return self._buffer[0] if self._buffer and not self._remaining_bytes else None
@@ -117,6 +122,19 @@ class FrameDecoder:
         self._buffer[:0] = data
         self._needed_bytes = 0
         self._remaining_bytes = 0
+
+    def get_buffered(self) -> bytes:
+        return bytes(self._buffer)
+
+    def drop_incomplete(self) -> None:
+        """Remove an incomplete message from the end of the buffer, which must begin with a message."""
+        position = 0
+        while len(self._buffer) - position >= HEADER_BYTES:
+            end = position + 1 + _HEADER.unpack_from(self._buffer, position)[1]
+            if end > len(self._buffer):
+                break
+            position = end
+        del self._buffer[position:]
 
     def take(self) -> bytes:
         """Remove and return the buffered data."""

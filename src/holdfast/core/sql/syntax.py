@@ -65,6 +65,11 @@ def depends_on_encoding(sql: bytes, code: bytes) -> bool:
     return bool(_AFFECTED_BY_ENCODING.search(code) or _UNCERTAIN_ESCAPE.search(sql))
 
 
+def may_depend_on_encoding(piece: bytes, code: bytes) -> bool:
+    """Like `depends_on_encoding` and `depends_on_conversion`, for a piece of a text, which rules out no encoding."""
+    return not piece.isascii() and (depends_on_encoding(piece, code) or _CONVERTED_TO_ASCII.search(piece) is not None)
+
+
 def depends_on_conversion(sql: bytes) -> bool:
     """Return whether a quote follows one of two characters of SHIFT_JIS_2004 that are ASCII only in a UTF8 database.
 

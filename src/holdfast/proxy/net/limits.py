@@ -16,6 +16,9 @@ FULL_SERVER_RETRIERS_MAX: Final = 4
 HELD_BYTES_MAX: Final = 64 * 1024
 """Input buffered for a waiting client before the proxy stops reading from it."""
 
+PENDING_RESPONSES_MAX: Final = 8192
+"""Unanswered messages of a pipeline at which the proxy waits for the server. Some decisions examine all of them."""
+
 WRITE_BUFFER_BYTES: Final = 256 * 1024
 """Output buffered for a slow reader before the proxy stops reading from the other side."""
 

@@ -54,7 +54,9 @@ cdef class Socket:
     cdef object _protocol
     cdef object _tls
     cdef bytearray _unsent
+    cdef object _queued
     cdef int _mask
+    cdef int _input_mask
     cdef unsigned int _edge_flags
     cdef bint _is_write_buffer_full
     cdef object _write_error
@@ -64,6 +66,8 @@ cdef class Socket:
 
     @cython.locals(mask=int)
     cpdef update_interest(self)
+
+    cdef _await_space(self)
 
     cdef _set_event_mask(self, int mask)
 

@@ -12,7 +12,8 @@ import os
 import select
 import socket
 import ssl
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, runtime_checkable
 
 from holdfast.proxy.net import syscalls
@@ -45,6 +46,8 @@ class StreamProtocol(Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None: ...
 
     def data_received(self, data: bytes) -> None: ...
+
+    def eof_received(self) -> bool | None: ...
 
     def connection_lost(self, exc: Exception | None) -> None: ...
 
@@ -216,7 +219,9 @@ class Socket:
         self._descriptor = sock.fileno()
         self._protocol = protocol
         self._unsent = bytearray()
+        self._queued: deque[bytes] | None = None  # follows `_unsent`, which then is not empty
         self._mask = 0
+        self._input_mask = _IN
         self._is_write_buffer_full = False
         self._write_error: OSError | None = None
 
@@ -236,18 +241,39 @@ class Socket:
                 self._fail(sent)
                 return
             data = data[sent:]
+        elif self._queued:
+            self._queued.append(data)
+            return
         self._unsent += data
+        self._await_space()
+
+    def write_pieces(self, pieces: Iterable[bytes]) -> None:
+        """Send one piece for each event, so that the amount delays no other socket even if the peer is fast."""
+        if self.is_closing:
+            return
+        self._queued = self._queued or deque()
+        self._queued.extend(filter(None, pieces))
+        if self._queued and not self._unsent:
+            self._unsent += self._queued.popleft()
+        self._await_space()
+
+    def _await_space(self) -> None:
         self.update_interest()
-        if not self._is_write_buffer_full and len(self._unsent) > self.high_water_bytes:
+        if not self._is_write_buffer_full and (self._queued or len(self._unsent) > self.high_water_bytes):
             self._is_write_buffer_full = True
             self._protocol.pause_writing()
+
+    def watch_for_reset(self) -> None:
+        """After the end of the input, close the socket as soon as the peer rejects output."""
+        self._input_mask = _BROKEN
+        self.update_interest()
 
     def update_interest(self) -> None:
         """Register for the events that the current state requires."""
         mask = 0
         if self._descriptor >= 0:
             if not (self.is_paused or self.is_closing):
-                mask = _IN
+                mask = self._input_mask
             if self._unsent:
                 mask |= _OUT
         self._set_event_mask(mask)
@@ -264,6 +290,9 @@ class Socket:
 
     def on_ready(self, mask: int) -> None:
         if mask != _IN:
+            if mask & self._input_mask & _BROKEN:
+                self.abort(None)
+                return
             if mask & _OUT or (mask & _BROKEN and not self._mask & _IN):
                 self._flush()
             if not mask & ~_OUT:
@@ -275,7 +304,11 @@ class Socket:
             if data is not None:
                 self.abort(data)
         elif not data:
-            self.close()
+            self._input_mask = 0
+            if self._protocol.eof_received():
+                self.update_interest()
+            else:
+                self.close()
         else:
             if self._edge_flags and (mask != _IN or len(data) == syscalls.READ_BYTES):
                 self.rearm()
@@ -290,6 +323,11 @@ class Socket:
             self._fail(sent)
             return
         del self._unsent[:sent]
+        if self._queued:
+            if not self._unsent:
+                self._unsent += self._queued.popleft()
+                self.rearm()
+            return
         if not self._unsent:
             if self.is_closing:
                 self._finish_close(None)
@@ -346,6 +384,7 @@ class Socket:
             return
         self.is_closing = True
         self._unsent.clear()
+        self._queued = None
         self._finish_close(error)
 
     def detach(self) -> None:

@@ -13,7 +13,7 @@ import ssl
 import struct
 import termios
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -64,6 +64,10 @@ class SocketTransport(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         self.socket.write(data if isinstance(data, bytes) else bytes(data))
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
+        """Send pieces of `bytes` without copying them all at once. See `Socket.write_pieces`."""
+        self.socket.write_pieces(list_of_data)
 
     def is_closing(self) -> bool:
         return self.socket.is_closing

@@ -101,6 +101,8 @@ def _create_certificate_context(
     # As in PostgreSQL. A resumed session's certificate is not verified again, and libpq never uses a ticket.
     context.options |= ssl.OP_NO_TICKET
     context.num_tickets = 0
+    # A client may end its input without close_notify, and still read. Messages have a length, so truncation is evident.
+    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     context.set_alpn_protocols([ALPN_PROTOCOL])
     try:
         context.load_cert_chain(certificate, key)

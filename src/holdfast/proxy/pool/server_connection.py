@@ -330,6 +330,10 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if self._transport is not None:
             self._transport.write(data)
 
+    def write_pieces(self, pieces: list[bytes]) -> None:
+        if self._transport is not None:
+            self._transport.writelines(pieces)
+
     def pause_reading(self, pause: bool) -> None:
         if self._transport is None or self._transport.is_closing():
             return
@@ -590,7 +594,10 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
 
     async def _run_steps(self, steps: Sequence[ReplayStep]) -> set[bytes]:
         stale: set[bytes] = set()
-        self.write(b"".join(step.message for step in steps))
+        if any(step.pieces for step in steps):
+            self.write_pieces([piece for step in steps for piece in step.pieces or (step.message,)])
+        else:
+            self.write(b"".join(step.message for step in steps))
         for step in steps:
             _, report = await self._read_result()
             if step.name is not None and step.shape and step.shape != self._shape:

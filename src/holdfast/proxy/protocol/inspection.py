@@ -15,6 +15,8 @@ from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.proxy.protocol.commit_tracking import encode_value
 
 SET_CONFIG_OID: Final = 2078
+VALUE_BYTES_MAX: Final = 64 * 1024
+"""The values of settings are truncated to this number of characters."""
 _NAME: Final = b"holdfast_inspection\0"
 _CLOSE: Final = m.message(m.CLOSE, b"S" + _NAME)
 _EXECUTE: Final = m.message(m.EXECUTE, bytes(5))
@@ -24,9 +26,9 @@ _RETRIES_MAX: Final = 3
 
 # These queries read search_path and client_encoding, and therefore cannot set them: every name and operator is
 # qualified, and the results are bytea.
-_ROWS_SQL: Final = """
+_ROWS_SQL: Final = f"""
 SELECT pg_catalog.convert_to(kind, encoding), pg_catalog.convert_to(name, encoding),
-       pg_catalog.convert_to(setting, encoding)
+       pg_catalog.convert_to(setting::pg_catalog.varchar({VALUE_BYTES_MAX}), encoding)
 FROM pg_catalog.getdatabaseencoding() AS encoding, (%s) AS state (kind, name, setting)"""
 _STATE_SQL: Final = """
   SELECT CASE WHEN source OPERATOR(pg_catalog.<>) 'session' THEN 'default'

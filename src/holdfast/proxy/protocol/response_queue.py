@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
+from itertools import islice
 from typing import Final
 
 from holdfast.core.model.errors import ProtocolViolationError
@@ -302,6 +303,10 @@ class ResponseQueue:
     def head(self) -> PendingResponse | None:
         return self._queue[0] if self._queue else None
 
+    @property
+    def pending_count(self) -> int:
+        return len(self._queue)
+
     def pending(self) -> Iterator[PendingResponse]:
         return iter(self._queue)
 
@@ -324,6 +329,17 @@ class ResponseQueue:
         if self._queue is _EMPTY_QUEUE:
             self._queue = deque()
         self._queue.append(response or PendingResponse(state))
+
+    def list_last(self, count: int) -> list[PendingResponse]:
+        return list(islice(reversed(self._queue), count))[::-1]
+
+    def repeat(self, models: list[PendingResponse], count: int) -> None:
+        """Record ``count`` more times the Bind, Describe or Execute messages for which ``models`` are pending."""
+        for model in models * count:
+            response = PendingResponse(model.state, model.sql, body=model.body)
+            response.used_name = model.used_name
+            response.client_name = model.client_name
+            self._queue.append(response)
 
     def _on_sent_during_copy(self, kind: int) -> None:
         if kind == m.SYNC:

@@ -27,6 +27,7 @@ cdef class ResponseTracker:
     cdef public object _decoder
     cdef ServerParameters _parameters
     cdef BackendState _backend
+    cdef public object long_reports
     cdef public object token_row
     cdef public object process_id
 

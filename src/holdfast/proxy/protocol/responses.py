@@ -11,6 +11,7 @@ from holdfast.core.pgwire.parameters import ServerParameters, intern_parameters
 from holdfast.core.sql.syntax import SYNTAX_PARAMETERS
 from holdfast.proxy.net.limits import PROCESS_ID_BASE
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
+from holdfast.proxy.protocol.long_messages import LONG_MESSAGE_BYTES, LongMessages
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState, ResponseStep
 from holdfast.proxy.protocol.session_state import DroppedStatements, SessionState
@@ -52,6 +53,7 @@ class ResponseTracker:
         "has_failed",
         "has_written",
         "is_commit_unconfirmed",
+        "long_reports",
         "process_id",
         "queue",
         "reported_parameters",
@@ -82,6 +84,8 @@ class ResponseTracker:
         self._state = state
         self._names = names
         self._decoder = FrameDecoder(STREAMABLE)
+        self.long_reports: LongMessages | None = None
+        """The original of the last error, notice or parameter for which `feed` has returned a stand-in."""
         self._parameters = ServerParameters()
         self._backend = BackendState()
         self.token_row: bytes | None = None
@@ -112,6 +116,7 @@ class ResponseTracker:
         self.has_written = False
         if not self.is_between_messages:
             self._decoder = FrameDecoder(STREAMABLE)
+            self.long_reports = None
 
     def set_reported_parameters(self, parameters: dict[str, str]) -> None:
         self.reported_parameters = intern_parameters(parameters)
@@ -151,6 +156,8 @@ class ResponseTracker:
 
         What precedes a tracked commit does not count, because the proxy has made the server send it early.
         """
+        if self.long_reports is not None and (incomplete := self.long_reports.incomplete) is not None:
+            return len(data) > incomplete.missing_bytes
         buffer, frames = self._decoder.peek(data)
         has_failed = self.queue.batch_failed
         is_early = not has_failed and any(response.token is not None for response in self.queue.pending())
@@ -168,7 +175,12 @@ class ResponseTracker:
 
     def feed(self, data: bytes) -> bytes:
         """Process server data and return the bytes to forward. Raises `ProtocolViolationError`."""
+        if self.long_reports is not None:
+            data = self.long_reports.feed(data)
         buffer, frames = self._decoder.feed(data)
+        if self._decoder.incomplete_size_bytes > LONG_MESSAGE_BYTES and self._decoder.next_kind in _INSPECTED:
+            self.long_reports = self.long_reports or LongMessages(is_request=False)
+            self.long_reports.take_over(self._decoder)
         queue = self.queue
         names = self._names
         self.became_idle = False
@@ -233,6 +245,15 @@ class ResponseTracker:
         self.became_idle = queue.is_idle
         if self.became_idle:
             self._requests.clear_portals()
+
+    def take_original(self, output: bytes) -> list[bytes] | None:
+        """Return the pieces to send instead of ``output`` if it contains a stand-in, and otherwise None."""
+        reports = self.long_reports
+        if reports is None or (pieces := reports.restore(output)) is None:
+            return None
+        reports.keep_used(())
+        self.long_reports = None if reports.incomplete is None else reports
+        return pieces
 
     def take_token_row(self) -> bytes | None:
         token_row = self.token_row

@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Final
 
 from holdfast.core.pgwire import messages as m
-from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.lexer import (
     LONG_SQL_BYTES,
@@ -32,7 +32,8 @@ from holdfast.core.sql.session_effects import (
     mentions_temp,
 )
 from holdfast.core.sql.syntax import depends_on_setting
-from holdfast.proxy.protocol.inspection import mark_own
+from holdfast.proxy.protocol.inspection import VALUE_BYTES_MAX, mark_own
+from holdfast.proxy.protocol.long_messages import LongMessages
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
 from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
 from holdfast.proxy.protocol.statement_descriptions import build_definition, make_unmatchable
@@ -76,13 +77,15 @@ class ReplayStep:
     """Messages that restore one piece of session state.
 
     `name` is the prepared statement that the step creates, if any. The statement is stale if the step fails or
-    describes a different `shape`. `may_fail` marks a step that is expected to fail.
+    describes a different `shape`. `may_fail` marks a step that is expected to fail. If `message` is the stand-in of a
+    long one, `pieces` is sent instead.
     """
 
     message: bytes
     name: bytes | None = None
     may_fail: bool = False
     shape: bytes = b""
+    pieces: list[bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -115,6 +118,7 @@ class SessionState(SessionStateBase):
         "channels",
         "ddl_count",
         "has_run_ddl",
+        "long_requests",
         "proxy_settings",
         "substituted",
     )
@@ -131,6 +135,8 @@ class SessionState(SessionStateBase):
         """The number of finished transactions that have run DDL."""
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
+        self.long_requests: LongMessages | None = None
+        """The originals of the stand-ins in `prepared` and in the session's input."""
         self._outdated: frozenset[bytes] = EMPTY_SET
         self._dropped: DroppedStatements | None = None
         self._cursors: frozenset[str] = EMPTY_SET
@@ -180,6 +186,25 @@ class SessionState(SessionStateBase):
 
     def copy_proxy_settings(self, other: SessionState) -> None:
         self.proxy_settings = other.proxy_settings
+
+    def copy_long_requests(self, other: SessionState) -> None:
+        self.long_requests = other.long_requests
+
+    def forget_long_requests(self) -> None:
+        self.long_requests = None
+
+    def receive_long_request(self, decoder: FrameDecoder, token: bytes) -> None:
+        """Call `LongMessages.take_over`. Raises `ProtocolViolationError`."""
+        self.long_requests = self.long_requests or LongMessages(is_request=True)
+        self.long_requests.take_over(decoder, token)
+
+    def free_long_requests(self, in_progress: Iterable[bytes]) -> None:
+        """Keep only the originals of prepared statements, and of the stand-ins in ``in_progress``."""
+        assert self.long_requests is not None
+        previous = (message or b"" for message, _ in (self.previous_prepared or {}).values())
+        self.long_requests.keep_used(itertools.chain(in_progress, self.prepared.values(), previous))
+        if not (self.long_requests.omissions or self.long_requests.incomplete):
+            self.long_requests = None
 
     def copy_pins(self, source: SessionState) -> None:
         """Take over the pins of ``source``, with the channels on which it listens."""
@@ -345,6 +370,9 @@ class SessionState(SessionStateBase):
         if prepared - self.prepared_by_sql:
             pins.add(PinReason.PREPARED)
         self._drop_prepared(self.prepared_by_sql - prepared - self.substituted)
+        is_too_large = sum(len(value) for _, _, value in rows) >= VALUE_BYTES_MAX
+        if is_too_large:
+            pins.add(PinReason.UNNAMED_SETTING)
         initial = {
             "application_name": login.parameters.get("application_name", "").encode(errors="surrogateescape"),
             "session authorization": login.user.encode(errors="surrogateescape"),
@@ -354,7 +382,7 @@ class SessionState(SessionStateBase):
             key = "session authorization" if name == b"session_authorization" else name.decode("latin-1")
             if key == WAIT_FOR and kind == b"set":
                 self._advance_wait_for(value.decode("latin-1"), login)
-            if key in _TRANSACTION_SETTINGS or key.startswith(SETTING_PREFIX):
+            if key in _TRANSACTION_SETTINGS or key.startswith(SETTING_PREFIX) or (is_too_large and kind == b"set"):
                 continue
             if kind == b"default" or (kind in (b"identity", b"set") and initial.get(key) == value):
                 self.settings.pop(key, None)
@@ -522,8 +550,9 @@ class SessionState(SessionStateBase):
             if not parse:
                 steps.append(ReplayStep(message, name))
             if parse or shape:
-                describe = m.describe_statement(name) if shape else b""
-                steps.append(ReplayStep(parse + describe + m.SYNC_MESSAGE, name, shape=shape))
+                batch = parse + (m.describe_statement(name) if shape else b"") + m.SYNC_MESSAGE
+                pieces = None if self.long_requests is None else self.long_requests.restore(batch)
+                steps.append(ReplayStep(batch, name, shape=shape, pieces=pieces))
         return steps
 
 

@@ -174,6 +174,13 @@ class PreparedStatementMap:
         shared_name = self._get_shared_name(definition)
         return self._pending_parses.get(shared_name) == name or backend.prepared.get(shared_name) == shape
 
+    def may_exist(self, message: bytes) -> bool:
+        """Return whether ``message`` is a Parse of a name whose earlier definition may or may not be in effect."""
+        if message[0] != m.PARSE or not self.may_have_stale_names:
+            return False
+        (name,), _ = m.read_strings(message, 1, HEADER_BYTES)
+        return name != _UNNAMED and name in self._definitions
+
     def prepare_again(
         self, name: bytes, definition: bytes, backend: BackendState
     ) -> tuple[bytes, list[_HiddenMessage]]:

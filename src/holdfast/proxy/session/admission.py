@@ -134,6 +134,13 @@ class SessionAdmission:
         usage = self._permits.usage
         counter.begin(usage, counter.hash_statement(sql, 0, usage), not self._has_locks, time.monotonic() * 1000)
 
+    def count_repeats(self, count: int) -> None:
+        """Count further executions of the last statement in its batch."""
+        counter = self._links.endpoint.throttle.counter
+        usage = self._permits.usage
+        for _ in range(count):
+            counter.begin(usage, usage.running_hash, False, usage.began_ms)
+
     def record_statement_end(self, replies: ResponseTracker) -> None:
         """Count the completed statements, and release the permit if their transaction has ended."""
         if replies.completed_count > replies.became_idle:

@@ -128,6 +128,9 @@ class Preflight:
         self._probe = None
         state = self._exchange.state
         name = _parse_statement_name(message)
+        pool_handle = self._links.current.pool_handle
+        if pool_handle is not None and self._exchange.queue.head is not None and pool_handle.names.may_exist(message):
+            return []  # the pending responses tell whether the name is free
         is_sql = name is None
         if is_sql and state.stale:
             name = _parse_executed_name(self._exchange.requests.get_sql(message[0], message, 0, len(message)) or b"")

@@ -13,6 +13,7 @@ delivered. These invariants hold:
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial, wraps
@@ -25,7 +26,7 @@ from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
-from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_type
+from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, Frame, format_message_type
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.core.sql.exclusive_database_access import find_exclusive_database
@@ -42,7 +43,7 @@ from holdfast.proxy.errors import (
     build_standby_state_error,
     make_fatal,
 )
-from holdfast.proxy.net.limits import HELD_BYTES_MAX
+from holdfast.proxy.net.limits import HELD_BYTES_MAX, PENDING_RESPONSES_MAX
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import (
@@ -52,8 +53,10 @@ from holdfast.proxy.protocol.commit_tracking import (
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.inspection import Inspection
+from holdfast.proxy.protocol.long_messages import LONG_MESSAGE_BYTES, TOKEN_BYTES
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
+from holdfast.proxy.protocol.repeats import forward_repeats
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.request import (
     BATCH_ENDING_MESSAGES,
@@ -203,6 +206,7 @@ class Session:
         self._end_server_bound_phase()
         self.forget_exchange()
         self.links.detach(reason, status)
+        self._update_reading()
 
     def _end_server_bound_phase(self) -> None:
         self.fast_path.require_check()
@@ -429,6 +433,8 @@ class Session:
         """End the session. Idempotent, because Terminate and the closing of the socket both lead here."""
         if not self.is_client_waiting():
             self.timer.restart(time.monotonic())
+        if self.client.transport is None or self.client.transport.is_closing():  # otherwise the client moves on
+            self.exchange.state.forget_long_requests()
         if self.is_closed:
             return
         record_abandoned_commit(self.exchange, self.links)
@@ -473,6 +479,7 @@ class Session:
         is_retrying = self.exchange.attempt.earlier_loss or self.exchange.attempt.pending_check
         is_unfinished = self.link.routed or self.rejection
         is_partial = self.exchange.parser.inside_frame or not self.exchange.replies.is_between_messages
+        is_partial |= self.exchange.state.long_requests is not None and not self.exchange.parser.is_empty
         if self._recovery or is_retrying or is_unfinished or is_partial or self.links.is_client_backlogged:
             return None
         if not self.exchange.queue.is_idle or self._may_pass_hold() or not self.move.close_idle_server():
@@ -593,13 +600,15 @@ class Session:
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
         self.links.is_client_backlogged = is_backlogged
+        if not is_backlogged:
+            self._update_reading()
         if not is_backlogged and self.timer.request:
             self.timer.restart(time.monotonic())
         if self.server is not None:
             self.server.pause_reading(is_backlogged)
 
     def on_server_backpressure(self, is_backlogged: bool) -> None:
-        self.client.pause_reading(is_backlogged)
+        self._update_reading()
         if not is_backlogged:
             self.release_pooled_server()
 
@@ -640,38 +649,81 @@ class Session:
         if self.is_closed:
             return
         self.fast_path.is_unused = False
-        if data and (replay := self._replay) is not None:
-            replay.hold_input(data)
-            self._limit_input(len(replay.held_input))
-            return
-        if not self._is_reading:
-            self.exchange.parser.append(data)
-            self._limit_input(self.exchange.parser.buffered_bytes)
-            return
-        if self.exchange.queue.head is None:
-            self.exchange.sent_s = time.monotonic()
         try:
-            self._process_messages(data)
+            self._accept_input(data)
         except ProtocolViolationError as violation:
             log.info("client.malformed", port=self.endpoint.kind, reason=str(violation))
             self.terminate(m.fatal("08P01", str(violation)))
+        self._update_reading()
+        if data and self.links.is_client_backlogged and self._is_reading and self.exchange.queue.head is None:
+            self.client.pause_reading(True)  # the proxy has answered itself, so no server slows the client down
+        self._free_long_requests()
         if self.exchange.state.channels and self.server is None and self.exchange.queue.is_idle and self.is_unblocked():
             self._start_wait(Wait(self.links.acquire))  # an idle listener may never send a statement
 
-    def _limit_input(self, buffered_bytes: int) -> None:
-        if buffered_bytes > HELD_BYTES_MAX:
-            self.client.pause_reading(True)
+    def _accept_input(self, data: bytes) -> None:
+        parser = self.exchange.parser
+        if data and (long_requests := self.exchange.state.long_requests) is not None:
+            data = long_requests.feed(data)
+            if not data:
+                return
+        if data and (replay := self._replay) is not None:
+            replay.hold_input(data)
+        elif not self._is_reading:
+            parser.append(data)
+        else:
+            if self.exchange.queue.head is None:
+                self.exchange.sent_s = time.monotonic()
+            self._process_messages(data)
+            if parser.incomplete_size_bytes > LONG_MESSAGE_BYTES and parser.next_kind != m.COPY_DATA:
+                self.exchange.state.receive_long_request(parser, secrets.token_bytes(TOKEN_BYTES))
+
+    def _update_reading(self) -> None:
+        """Stop reading while input or output would pile up in the proxy."""
+        if (replay := self._replay) is not None:
+            held_bytes = len(replay.held_input)
+        else:
+            held_bytes = 0 if self._is_reading else self.exchange.parser.buffered_bytes
+        is_server_full = self.server is not None and self.server.is_write_buffer_full
+        self.client.pause_reading(held_bytes > HELD_BYTES_MAX or is_server_full)
+
+    def _free_long_requests(self) -> None:
+        exchange = self.exchange
+        if exchange.state.long_requests is not None and self._is_reading and not self._is_recovering:
+            pending = (response.body for response in exchange.queue.pending())
+            exchange.state.free_long_requests((exchange.parser.get_buffered(), *pending))
 
     def _resume(self) -> None:
-        self.client.pause_reading(False)
         self.process_client_data(b"")
+
+    @_outside_event
+    def end_input(self) -> bool:
+        """Treat the end of the client's input as Terminate; return False if no work precedes it."""
+        parser = self.exchange.parser
+        if self.is_closed or self._is_recovering or parser.inside_frame:
+            return False
+        if self._is_reading and self.exchange.queue.head is None:
+            return False
+        parser.drop_incomplete()
+        parser.append(m.TERMINATE_MESSAGE)
+        self._resume()
+        return not self.is_closed
+
+    def probe_client(self) -> None:
+        """Send a message that changes nothing, which the client's host rejects if the client has closed its socket."""
+        encoding = self.reported_parameters.get("server_encoding")
+        if encoding is not None and not self.exchange.replies.inside_frame:
+            self.client.write(m.parameter_status("server_encoding", encoding))
 
     def _process_messages(self, data: bytes) -> None:
         """Pass each message through the stages, until one must wait. Those that continue are sent in one write."""
         buffer, frames = rewrite_messages(*self.exchange.parser.feed(data))
         outgoing: list[bytes] = []
         try:
-            for kind, start, end in frames:
+            index = 0
+            while index < len(frames):
+                kind, start, end = frames[index]
+                index += 1
                 request = Request(kind, buffer, start, end, self.exchange.requests)
                 decision = self._process_message(request, outgoing)
                 if decision is not None:
@@ -685,12 +737,35 @@ class Session:
                 if kind != m.COPY_DATA and end < frames[-1][2] and not self._is_reading:
                     self.exchange.parser.push_back(buffer[end : frames[-1][2]])
                     return
+                if kind == m.EXECUTE and index < len(frames) and frames[index][0] == m.BIND and outgoing:
+                    index += self._send_repeats(buffer, frames, index, outgoing)
         finally:
             self._flush(outgoing)  # messages before a malformed one run, as on a direct connection
 
+    def _send_repeats(self, buffer: bytes, frames: list[Frame], index: int, outgoing: list[bytes]) -> int:
+        """Add the result of `forward_repeats` to ``outgoing``, and return its number of frames."""
+        exchange = self.exchange
+        is_followed = self.link.routed or self._placement or exchange.state.stale or self.endpoint.quarantine.is_enabled
+        if is_followed or not self.is_fast_path_allowed:
+            return 0
+        count, data = forward_repeats(buffer, frames, index, exchange.queue)
+        if count:
+            outgoing.append(data)
+            received = buffer[frames[index][1] : frames[index + count - 1][2]]
+            exchange.attempt.record_request(received)
+            exchange.record_for_replay(received)
+            self._admission_control.count_repeats(
+                sum(kind == m.EXECUTE for kind, _, _ in frames[index : index + count])
+            )
+        return count
+
     def _flush(self, outgoing: list[bytes]) -> None:
-        if outgoing and self.server is not None:
-            self.server.write(b"".join(outgoing))
+        server = self.server
+        long_requests = self.exchange.state.long_requests
+        if server is not None and long_requests is not None and any(map(long_requests.has_stand_in, outgoing)):
+            server.write_pieces([piece for data in outgoing for piece in long_requests.restore(data) or (data,)])
+        elif server is not None and outgoing:
+            server.write(b"".join(outgoing))
         outgoing.clear()
 
     def _process_message(self, request: Request, outgoing: list[bytes]) -> Decision:
@@ -702,6 +777,8 @@ class Session:
                 outgoing.append(request.message)
             return None
         self.exchange.is_forwarding = False
+        if queue.pending_count > PENDING_RESPONSES_MAX and kind != m.COPY_DATA and self.phase is Phase.TRACKING:
+            return Stall()
         if kind == m.TERMINATE:
             if queue.head is not None and not queue.is_copying_in and self.phase is Phase.TRACKING:
                 return Stall()  # PostgreSQL executes and answers everything that precedes it
@@ -1325,6 +1402,8 @@ class Session:
             self._admission_control.record_statement_end(replies)
         self._release_after_response()
         self._continue_after_response(stall, was_alone=was_alone)
+        if replies.completed_count:
+            self._free_long_requests()
         if self.read_router is not None:
             self.read_router.on_response()
         if self.server is not None and self.server.on_hold and self.endpoint.routing.is_switchover_pending():
@@ -1333,8 +1412,8 @@ class Session:
     def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
         """Process the input that has waited for the response, or else describe new prepared statements."""
         if stall is not None:
-            is_copy_abandoned = self.exchange.queue.is_copying_in and stall.message == m.TERMINATE_MESSAGE
-            if self.exchange.queue.head is None or is_copy_abandoned:
+            may_end_copy = bool(stall.message) and stall.message[0] not in WORK_STARTING_MESSAGES
+            if self.exchange.queue.head is None or (self.exchange.queue.is_copying_in and may_end_copy):
                 self._end_stall(stall)
             return
         self._reset_placement()
@@ -1359,7 +1438,7 @@ class Session:
         if output and (replay := self._replay) is not None:
             output = replay.compare(output)
         if output:
-            self.client.write(output)
+            self.client.write(output, self.exchange.replies.take_original(output))
 
     def _identify_pipelined_request(self) -> None:
         if self.is_client_waiting() and (running := self.get_running_statement()) is not None:

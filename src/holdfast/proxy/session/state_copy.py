@@ -15,6 +15,7 @@ def copy_session_state(source: Session, target: Session) -> None:
     state.copy_proxy_settings(source.exchange.state)
     target.links.replace_prepared(dict(source.exchange.state.prepared), dict(source.exchange.state.shapes))
     state.mark_outdated(source.exchange.state.outdated)
+    state.copy_long_requests(source.exchange.state)
     state.copy_pins(source.exchange.state)
     if target.link.pool_handle is None:
         target.sequences.mark_lost()  # the other cluster has other OIDs
