@@ -2,10 +2,12 @@
 
     python bench/comparison.py run [--rounds 1] [--systems holdfast patroni patroni-minimum] [--logs DIR]
     python bench/comparison.py table
+    python bench/comparison.py throughput [--rounds 1] [--seconds 6] [--copy-rows 2000000]
 
 In each round, `run` creates a new cluster of each system on the test bed, measures its idle cost, its throughput and
 three faults, and adds the figures to --results. Delete that file to start over. `table` writes them to
-docs/comparison.md. The exit status is 1 if a write was lost. docs/internals/benchmarks.md describes the method.
+docs/comparison.md. The exit status is 1 if a write was lost. `throughput` measures only that, and the duration of COPY
+through Holdfast, and prints the medians. docs/internals/benchmarks.md describes the method.
 """
 
 from __future__ import annotations
@@ -17,10 +19,13 @@ import os
 import random
 import re
 import shutil
+import statistics
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import idle
 import patroni_stack
@@ -35,17 +40,19 @@ from comparison_table import (
     ComparisonResults,
     FaultSample,
     SystemRun,
+    format_median,
     format_table,
     insert_table,
     read_results,
 )
+from copy_load import measure_copy
 from idle import report_progress
 from patroni_stack import PARAMETERS, TIMEOUT_S, PatroniPrograms, PatroniStack
 
 from holdfast.cluster.switchover import switch_over
 from holdfast_lab.drill.checks.history_checker import check_history, find_slowest_client_ms
 from holdfast_lab.drill.hosts import namespaces
-from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
+from holdfast_lab.drill.hosts.cluster import POSTGRES_PORT, WRITE_PORT, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import query_value, wait_until
 from holdfast_lab.drill.load.history import WriteOutcome
 from holdfast_lab.drill.load.workload import Workload
@@ -55,6 +62,7 @@ LOADS = {"Reads": "select-only", "TPC-B": "tpcb-like"}
 IDLE_S = 20
 """A multiple of Patroni's `loop_wait`."""
 LOAD_S = 6
+DIRECT = "a direct connection"
 STEADY_WRITES = 30
 """Successive acknowledgments, about 2 s of them, after which a writer counts as served."""
 
@@ -124,19 +132,26 @@ async def measure_idle(stack: Stack) -> tuple[idle.Figures, idle.Figures]:
     return cpu_percent, memory_mb
 
 
-async def measure_throughput(stack: Stack) -> dict[str, float]:
-    """Return pgbench's transactions per second. The route to the primary's own pooler bypasses HAProxy."""
+def build_routes(stack: Stack, primary: str) -> dict[str, str]:
+    """Return connection strings by route. The route to the primary's own pooler bypasses HAProxy."""
+    return {"a standby's host": stack.write_dsns[0], "the primary's pooler": stack.build_pooler_dsn(primary)}
+
+
+async def measure_throughput(stack: Stack, seconds: int) -> dict[str, float]:
+    """Return pgbench's transactions per second. Raises SystemExit."""
     cluster = stack.cluster
     await idle.run_pgbench(cluster, "--initialize", "--scale=5", dsn=stack.write_dsns[0])
     primary = await wait_for_redundancy(stack)
     await cluster.sql("CHECKPOINT", primary)
-    routes = {"a standby's host": stack.write_dsns[0], "the primary's pooler": stack.build_pooler_dsn(primary)}
+    routes = build_routes(stack, primary)
+    if not await query_value(stack.build_pooler_dsn(primary), "SELECT inet_client_addr() IS NULL", TIMEOUT_S):
+        raise SystemExit("the primary's pooler does not use the Unix socket")
     tps = {}
     for load, script in LOADS.items():
         options = "--no-vacuum", "--client=16", "--jobs=2", f"--builtin={script}"
         await idle.run_pgbench(cluster, *options, "--time=2", dsn=stack.write_dsns[0])  # fills the caches
         for route, dsn in routes.items():
-            output = await idle.run_pgbench(cluster, *options, f"--time={LOAD_S}", dsn=dsn)
+            output = await idle.run_pgbench(cluster, *options, f"--time={seconds}", dsn=dsn)
             tps[f"{load} through {route}"] = float(re.findall(r"tps = ([\d.]+)", output)[0])
             # The last lines include the duration of the logins, which shortens the measured period.
             report_progress(f"{load} through {route}: {'; '.join(output.splitlines()[-2:])}")
@@ -228,14 +243,14 @@ async def measure_fault(stack: Stack, fault: str) -> FaultSample:
     )
 
 
-async def measure_system(system: str, stack: Stack) -> SystemRun:
+async def measure_system(system: str, stack: Stack, seconds: int) -> SystemRun:
     report_progress(f"{system}: installing")
     await stack.install()
     await check_parameters(stack.cluster, await wait_for_redundancy(stack))
     report_progress(f"{system}: measuring without clients")
     cpu_percent, memory_mb = await measure_idle(stack)
     report_progress(f"{system}: measuring the throughput")
-    tps = await measure_throughput(stack)
+    tps = await measure_throughput(stack, seconds)
     faults = {}
     for fault in FAULTS:
         faults[fault] = await measure_fault(stack, fault)
@@ -250,9 +265,13 @@ def describe_machine() -> str:
     return f"{len(os.sched_getaffinity(0))} cores of {model}, {memory_gib:.0f} GiB of memory"
 
 
+def read_build() -> dict[str, Any]:
+    return dict(json.loads(subprocess.check_output([sys.executable, "-m", "holdfast.cli", "version", "--json"])))
+
+
 def open_results(path: Path, cluster: HostCluster, programs: PatroniPrograms) -> ComparisonResults:
     """Return the results to which a run is added. Raises SystemExit if they were measured under other conditions."""
-    build = json.loads(subprocess.check_output([sys.executable, "-m", "holdfast.cli", "version", "--json"]))
+    build = read_build()
     versions = {
         "Holdfast": build["holdfast"] + ("" if build["proxy_compiled"] else " (proxy not compiled)"),
         **programs.read_versions(),
@@ -266,12 +285,16 @@ def open_results(path: Path, cluster: HostCluster, programs: PatroniPrograms) ->
     return results
 
 
+def create_stack(system: str, cluster: HostCluster, programs: PatroniPrograms) -> Stack:
+    return PatroniStack(cluster, programs, TIMERS[system]) if system in TIMERS else HoldfastStack(cluster)
+
+
 async def record_run(system: str, programs: PatroniPrograms, options: argparse.Namespace) -> SystemRun:
     async with host_cluster(progress=report_progress, install=False) as cluster:
         results = open_results(options.results, cluster, programs)
-        stack: Stack = PatroniStack(cluster, programs, TIMERS[system]) if system in TIMERS else HoldfastStack(cluster)
+        stack = create_stack(system, cluster, programs)
         try:
-            run = await measure_system(system, stack)
+            run = await measure_system(system, stack, options.seconds)
         finally:
             if options.logs:
                 directory = options.logs / f"{len(results.runs) + 1}-{system}"
@@ -281,12 +304,51 @@ async def record_run(system: str, programs: PatroniPrograms, options: argparse.N
     return run
 
 
+async def measure_loads(
+    system: str, programs: PatroniPrograms, options: argparse.Namespace
+) -> tuple[dict[str, float], dict[tuple[str, str], float]]:
+    """Return a new cluster's throughputs and, for Holdfast, the seconds that COPY takes by load and route."""
+    async with host_cluster(progress=report_progress, install=False) as cluster:
+        stack = create_stack(system, cluster, programs)
+        report_progress(f"{system}: installing")
+        await stack.install()
+        await check_parameters(cluster, await wait_for_redundancy(stack))
+        tps = await measure_throughput(stack, options.seconds)
+        if system in TIMERS:
+            return tps, {}
+        primary = await wait_for_redundancy(stack)
+        routes = {DIRECT: cluster.app_dsn([primary], POSTGRES_PORT), **build_routes(stack, primary)}
+        return tps, await asyncio.to_thread(measure_copy, cluster.bed.postgresql.bin_dir, routes, options.copy_rows)
+
+
+def compare_throughput(programs: PatroniPrograms, options: argparse.Namespace) -> None:
+    """Print the medians of alternating runs, with Holdfast's ratio to each other system and to direct COPY."""
+    tps: dict[tuple[str, str], list[float]] = defaultdict(list)
+    copy_s: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for system in options.systems * options.rounds:
+        rates, durations = asyncio.run(measure_loads(system, programs, options))
+        for load, rate in rates.items():
+            tps[load, system].append(rate)
+        for key, duration_s in durations.items():
+            copy_s[key].append(duration_s)
+    for (load, system), samples in sorted(tps.items()):
+        line = f"{load}, {system}: {format_median(samples)} tps"
+        if system in TIMERS and (own := tps.get((load, "holdfast"))):
+            line += f"; Holdfast has {statistics.median(own) / statistics.median(samples):.2f} of that"
+        print(line)
+    for (load, route), samples in sorted(copy_s.items()):
+        ratio = statistics.median(samples) / statistics.median(copy_s[load, DIRECT])
+        print(f"{load} through {route}: {format_median(samples, 2)} s, {ratio:.2f} times the direct duration")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("command", choices=("run", "table"))
+    add("command", choices=("run", "table", "throughput"))
     add("--rounds", type=int, default=1, help="runs of each system [1]")
     add("--systems", nargs="+", choices=SYSTEMS, default=["holdfast", "patroni"], help="[holdfast patroni]")
+    add("--seconds", type=int, default=LOAD_S, help="duration of each pgbench load [%(default)s]")
+    add("--copy-rows", type=int, default=2_000_000, help="rows of each COPY of `throughput` [%(default)s]")
     add("--results", type=Path, default=RESULTS, help="[lab/results/comparison.json]")
     add("--logs", type=Path, help="keep the hosts' logs in this directory")
     add("--suite", default="sid", help="Debian suite from which PgBouncer is unpacked [sid]")
@@ -298,8 +360,13 @@ def main() -> None:
             parser.error(f"{options.results} does not exist: use the command run first")
         PAGE.write_text(insert_table(PAGE.read_text(), results))
         return
+    if options.command == "throughput" and not read_build()["proxy_compiled"]:
+        parser.error(f"the proxy is not compiled: run `python -m tools.launcher.building {sys.prefix}`")
     programs = patroni_stack.fetch_programs(options.cache.resolve(), options.mirror, options.suite)
     namespaces.enter_namespace([sys.executable, *sys.argv])
+    if options.command == "throughput":
+        compare_throughput(programs, options)
+        return
     runs = [asyncio.run(record_run(system, programs, options)) for system in options.systems * options.rounds]
     print(format_table(read_results(options.results)))
     sys.exit(any(sample.lost for run in runs for sample in run.faults.values()))

@@ -57,7 +57,7 @@ def read_results(path: Path) -> ComparisonResults | None:
     return ComparisonResults.model_validate_json(path.read_text()) if path.exists() else None
 
 
-def _format_median(values: Sequence[float], digits: int = 0) -> str:
+def format_median(values: Sequence[float], digits: int = 0) -> str:
     median, low, high = (f"{value:,.{digits}f}" for value in (statistics.median(values), min(values), max(values)))
     return median if low == high else f"{median} ({low}–{high})"
 
@@ -66,18 +66,18 @@ def _build_column(runs: Sequence[SystemRun]) -> dict[str, str]:
     cells = {"Runs": str(len(runs))}
     for fault, title in FAULTS.items():
         samples = [run.faults[fault] for run in runs]
-        cells[f"{title}: no writes, s"] = _format_median([sample.stall_s for sample in samples], 1)
-        cells[f"{title}: slowest client, s"] = _format_median([sample.slowest_client_s for sample in samples], 1)
+        cells[f"{title}: no writes, s"] = format_median([sample.stall_s for sample in samples], 1)
+        cells[f"{title}: slowest client, s"] = format_median([sample.slowest_client_s for sample in samples], 1)
         errors = [sample.clients_with_errors for sample in samples]
-        cells[f"{title}: clients with errors, of {WRITERS}"] = _format_median(errors)
+        cells[f"{title}: clients with errors, of {WRITERS}"] = format_median(errors)
     # A median would hide a rare loss.
     samples = [sample for run in runs for sample in run.faults.values()]
     lost = sum(sample.lost for sample in samples)
     cells["Acknowledged writes lost, total"] = f"{lost:,} of {sum(sample.acknowledged for sample in samples):,}"
     for load in runs[0].tps:
-        cells[f"{load}, tps"] = _format_median([run.tps[load] for run in runs])
-    cells["Idle CPU, % of a core"] = _format_median([sum(run.idle_cpu_percent.values()) for run in runs], 1)
-    cells["Idle memory (PSS), MB"] = _format_median([sum(run.idle_memory_mb.values()) for run in runs])
+        cells[f"{load}, tps"] = format_median([run.tps[load] for run in runs])
+    cells["Idle CPU, % of a core"] = format_median([sum(run.idle_cpu_percent.values()) for run in runs], 1)
+    cells["Idle memory (PSS), MB"] = format_median([sum(run.idle_memory_mb.values()) for run in runs])
     return cells
 
 
