@@ -21,7 +21,7 @@ class PinReason(StrEnum):
     ADVISORY_LOCK = "it took session-level advisory locks"
     SETTING = "it changed a setting in a DO block, or by set_config() with unknown values"
     DATE_STYLE = "it changed DateStyle, and the server has not reported the result"
-    UNNAMED_SETTING = "it may have changed the random seed, or a setting that is unknown or too long to restore"
+    UNNAMED_SETTING = "it may have changed the random seed, or a setting that is computed or too long to restore"
     PRIVILEGED_SETTING = "a function changed a setting that requires privileges"
     PREPARED = "it has statements that were prepared by a function"
     UNVERIFIED = "it ran code that may have changed its role, settings or locks, and this could not be verified"

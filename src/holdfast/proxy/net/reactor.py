@@ -203,6 +203,26 @@ class Reactor:
 class Socket:
     """A connected non-blocking socket with a write buffer. An `ssl.SSLSocket` must have completed its handshake."""
 
+    __slots__ = (
+        "_descriptor",
+        "_edge_flags",
+        "_input_mask",
+        "_is_write_buffer_full",
+        "_mask",
+        "_protocol",
+        "_queued",
+        "_reactor",
+        "_tls",
+        "_unsent",
+        "_write_error",
+        "data_callback",
+        "data_handler",
+        "high_water_bytes",
+        "is_closing",
+        "is_paused",
+        "raw_socket",
+    )
+
     def __init__(self, reactor: Reactor, sock: socket.socket, protocol: StreamProtocol, high_water_bytes: int) -> None:
         self.data_callback: Callable[[bytes], None] = protocol.data_received
         """Receiver of data if ``data_handler`` is None."""
