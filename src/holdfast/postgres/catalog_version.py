@@ -20,6 +20,8 @@ from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, Catalog
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.session_options import SERVER_DEFAULT
+from holdfast.core.sql.builtin_functions import SESSION_TRAITS, list_functions
+from holdfast.core.sql.catalog_walk import ALL_PARTS, UNNAMED_PARTS
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
@@ -89,6 +91,9 @@ UNION ALL SELECT 1 FROM pg_settings
 # An object that was created and dropped again leaves only dead entries in the index of pg_depend, which a bitmap scan
 # counts. VACUUM can remove them, so the statistics are read too. Those can be late, and are slow before version 15.
 _INDEX_ENTRIES: Final = "pg_stat_get_xact_tuples_returned('pg_depend_depender_index'::regclass)"
+_UNNAMED_VERSIONS: Final = " ".join(
+    f"UNION ALL SELECT xmin FROM {catalog.name} WHERE oid >= 16384" for catalog in UNNAMED_PARTS
+)
 _SAMPLE_QUERY: Final = f"""
 WITH scan (entries_before, sums, entries_after) AS MATERIALIZED (SELECT {_INDEX_ENTRIES}, (
   SELECT ARRAY[count(*), sum(hashtextextended(xmin::text, 0))] FROM (
@@ -97,9 +102,7 @@ WITH scan (entries_before, sums, entries_after) AS MATERIALIZED (SELECT {_INDEX_
     UNION ALL SELECT xmin FROM pg_class WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_type WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_depend WHERE objid >= 16384
-    UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384
-    UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384
-    UNION ALL SELECT xmin FROM pg_event_trigger
+    {_UNNAMED_VERSIONS}
     LIMIT {CATALOG_ROWS_MAX}) AS versions), {_INDEX_ENTRIES})
 SELECT concat_ws(':', oid, sums[1], sums[2]), pg_conf_load_time()::text,
   CASE WHEN sums[1] < {_REUSE_ROWS_MAX}
@@ -112,33 +115,22 @@ SELECT concat_ws(':', oid, sums[1], sums[2]), pg_conf_load_time()::text,
 _UNCLAIMED_SAMPLE_QUERY: Final = f"{_SAMPLE_QUERY} AND {_IS_NOT_CLAIMED}"
 
 _SOURCE_PATTERN: Final = (
-    'set_config|setseed|advisory_(un)?lock|pg_settings|pg_temp|pg_notify|spi_|_to_xml|ts_stat|ts_rewrite|min_messages|u&"'
+    f'{"|".join(list_functions(SESSION_TRAITS))}|pg_settings|pg_temp|spi_|min_messages|u&"'
     "|[[:<:]](execute|(un)?listen|notify|prepare|deallocate|discard|reset|temp|temporary|hold)[[:>:]]"
     "|(^|;|[*]/|--.*|[[:<:]](begin|then|else|loop))[[:space:]]*[[:<:]]set[[:>:]]"
-    "|currval|lastval"
     "|current_setting"  # only a function that reads a custom parameter may reveal its name
+)
+_EXPRESSIONS: Final = " UNION ALL ".join(
+    f"SELECT {catalog.build_tree()} FROM {catalog.name} WHERE {catalog.owner} >= 16384"
+    for catalog in ALL_PARTS
+    if catalog.trees or catalog.routines
 )
 # This must be true whenever the proxy's `stateful_objects` would find an effect. It has the snapshot of the checksum.
 _ANALYSIS_QUERY: Final = f"""
 WITH calls AS (
-  SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE proname = ANY ('{{
-    set_config, setseed, ts_stat, ts_rewrite, pg_advisory_lock, pg_advisory_lock_shared, pg_try_advisory_lock,
-    pg_try_advisory_lock_shared, pg_advisory_unlock, pg_advisory_unlock_shared, pg_advisory_unlock_all, query_to_xml,
-    table_to_xml, schema_to_xml, database_to_xml, query_to_xml_and_xmlschema, table_to_xml_and_xmlschema,
-    schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema, pg_notify, currval, lastval}}')
-), expressions (tree) AS (
-  SELECT concat(prosqlbody, proargdefaults) FROM pg_proc WHERE oid >= 16384
-  UNION ALL SELECT concat(ev_action, ev_qual) FROM pg_rewrite WHERE oid >= 16384
-  UNION ALL SELECT tgqual::text FROM pg_trigger
-  UNION ALL SELECT concat(polqual, polwithcheck) FROM pg_policy
-  UNION ALL SELECT adbin::text FROM pg_attrdef
-  UNION ALL SELECT conbin::text FROM pg_constraint WHERE oid >= 16384
-  UNION ALL SELECT typdefaultbin::text FROM pg_type WHERE oid >= 16384
-  UNION ALL SELECT 'funcid ' || oprcode::oid || ' ' FROM pg_operator WHERE oid >= 16384
-  UNION ALL SELECT 'funcid ' || castfunc || ' ' FROM pg_cast WHERE oid >= 16384
-  UNION ALL SELECT concat_ws(' funcid ', '', aggtransfn::oid, aggfinalfn::oid, aggmtransfn::oid,
-      aggminvtransfn::oid, aggmfinalfn::oid, '') FROM pg_aggregate WHERE aggfnoid >= 16384
-)
+  SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc
+    WHERE proname = ANY ('{{{", ".join(list_functions(SESSION_TRAITS))}}}')
+), expressions (tree) AS ({_EXPRESSIONS})
 SELECT sample.*, EXISTS (TABLE pg_foreign_table)
   OR NOT (has_function_privilege('public', 3577, 'execute') AND has_function_privilege('public', 5060, 'execute'))
   OR (SELECT coalesce(sum(octet_length(prosrc)), 0) FROM pg_proc WHERE oid >= 16384) > {_SEARCHED_BYTES_MAX}

@@ -13,6 +13,7 @@ import psycopg
 import pytest
 
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.sql.catalog_walk import SOURCE_BYTES_MAX
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.server_connection import log_in
 from holdfast.proxy.protocol.effects import Effect, summarize_texts
@@ -221,6 +222,7 @@ CASES = {
         ("", "select table_to_xml('t', true, true, '')"),
         (FUNCTION % "copy t to program 'true'", "select s.f()"),
         (FUNCTION % "do 'begin end'", "select s.f()"),
+        (FUNCTION % "null".ljust(SOURCE_BYTES_MAX), "select s.f()"),
         (FUNCTION % "perform setval('users_id_seq', 1)", "select s.f()"),
         ("create view v as select pg_logical_emit_message(false, '', '')", "table s.v"),
         ('create view "V" as select outside(1)', 'table s."V"'),

@@ -5,14 +5,22 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
 from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
-from holdfast.proxy.protocol.effects import CodeSummary, Effect, EffectGraph, build_objects_query
-from holdfast.proxy.protocol.inspection import InspectionSteps, fetch_rows
+from holdfast.proxy.protocol.effects import (
+    CodeSummary,
+    Effect,
+    EffectGraph,
+    ObjectReader,
+    build_objects_query,
+    summarize_routine,
+)
+from holdfast.proxy.protocol.inspection import InspectionSteps, run_request
+from holdfast.system.cpu_budget import CpuBudget
 
 log = structlog.get_logger(__name__)
 
@@ -63,10 +71,13 @@ class EffectChecker:
 
 
 def _read_reachable(graph: EffectGraph, code: CodeSummary, database: str) -> InspectionSteps:
+    summarize = partial(CpuBudget().run, summarize_routine)
     while isinstance(keys := graph.rate(code), set):
-        rows = yield from fetch_rows(build_objects_query(keys))
-        if isinstance(rows, m.ErrorReport):
+        # Rows are analyzed as they arrive, so that large routines do not stall the proxy.
+        reader = ObjectReader(keys, summarize)
+        error = yield from run_request(build_objects_query(keys), reader.receive)
+        if error is not None:
             fix = "allow the application's roles to read pg_catalog, or name them in transaction_replay"
-            log.warning("catalog.unreadable", database=database, reason=rows.text, fix=fix)
+            log.warning("catalog.unreadable", database=database, reason=error.text, fix=fix)
             return
-        graph.add(keys, rows)
+        graph.add(reader.finish())

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from holdfast.core.sql.builtin_functions import SESSION_TRAITS, Trait, list_functions
+from holdfast.core.sql.catalog_walk import SOURCE_BYTES_MAX, UNNAMED_PARTS, build_part_text, build_walk
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
 from holdfast.proxy.protocol.inspection import build_statement, build_transaction
 from holdfast.proxy.protocol.server_dependence import DEPENDENCE_SQL, FUNCTIONS_RATED_BY_TEXT
@@ -19,12 +21,9 @@ LAST_BUILTIN_OID: Final = 16383
 """Objects created after initdb have higher OIDs (FirstNormalObjectId)."""
 OID_MAX: Final = 2**32 - 1
 
-SOURCE_BYTES_MAX: Final = 512 * 1024
 _OWNER_BYTES_MAX: Final = 32 * 1024**2
 """Limit on the source texts of one owner's functions in one read."""
 _READ_BYTES_MAX: Final = 64 * 1024**2
-_TREE_BYTES_MAX: Final = 16 * 1024**2
-"""Limit on a stored expression, which is many times larger than its text."""
 _TOO_LARGE: Final = f"'{TOO_LARGE_MARK.decode()}'"
 
 CATALOG_SETTINGS: Final = b"".join(
@@ -50,6 +49,9 @@ def _is_permanent(namespace: str) -> str:
     return f"NOT pg_is_other_temp_schema({namespace}) AND {namespace} <> pg_my_temp_schema()"
 
 
+_UNNAMED_VERSIONS: Final = " ".join(
+    f"UNION ALL SELECT '', oid, xmin::text FROM {catalog.name} WHERE oid >= 16384" for catalog in UNNAMED_PARTS
+)
 # Each part of a relation depends on it, and replacing a part rewrites these rows of pg_depend. A table without parts
 # gets no checksum, so that its definition need not be read. `postgres.catalog_version` must cover the same rows.
 _VERSIONS_SQL: Final = f"""
@@ -75,9 +77,7 @@ SELECT name::text, count(*)::text, sum(oid::int8)::text, sum(hashtext(version)):
   UNION ALL SELECT typname, oid, concat(xmin, ARRAY(SELECT oid FROM pg_constraint WHERE contypid = t.oid))
     FROM pg_type t WHERE typname = ANY ((TABLE asked)::name[]) AND typtype IN ('d', 'r', 'm')
       AND {_is_permanent("typnamespace")}
-  UNION ALL SELECT '', oid, xmin::text FROM pg_operator WHERE oid >= 16384
-  UNION ALL SELECT '', oid, xmin::text FROM pg_cast WHERE oid >= 16384
-  UNION ALL SELECT '', oid, xmin::text FROM pg_event_trigger WHERE oid >= 16384%(builtin_version)s
+  {_UNNAMED_VERSIONS}%(builtin_version)s
 ) AS versions (name, oid, version) WHERE oid::int8 >= 16384 GROUP BY name
 UNION ALL SELECT '', ({TOKEN_SUPPORT_SQL})::text, (SELECT max(oid) FROM created)::text,
   (SELECT max(oid) FROM swept HAVING count(*) = $4::int)::text"""
@@ -94,30 +94,28 @@ _CHANGED_SQL: Final = """
   ) AS parts WHERE age(xmin) BETWEEN 0 AND age($5::xid)))"""
 _SHOW_HORIZON: Final = build_statement("SELECT pg_snapshot_xmin(pg_current_snapshot())::xid::text")
 
-_POLICY_TEXT: Final = "concat_ws(';', pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))"
+_KEYS: Final = """
+  SELECT name || CASE WHEN owner_class = 'pg_proc'::regclass THEN '('
+      WHEN owner_class = 'pg_type'::regclass OR role IN ('read', 'refresh') THEN '' ELSE '=' END
+    WHERE name <> ''%(rule_condition)s
+  UNION ALL SELECT ' ' || oprname FROM pg_operator
+    WHERE catalog = 'pg_operator'::regclass AND oid = owner AND oprnamespace NOT IN (TABLE temporary)
+  UNION ALL SELECT coalesce(typname::text, '')
+    FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid::int8 >= 16384
+    WHERE catalog = 'pg_cast'::regclass AND k.oid = owner
+      AND NOT EXISTS (SELECT FROM pg_type WHERE oid IN (castsource, casttarget) AND typnamespace IN (TABLE temporary))
+  UNION ALL SELECT unnest('{create,alter,drop,grant,revoke,refresh}'::text[]) FROM pg_event_trigger
+    WHERE catalog = 'pg_event_trigger'::regclass AND oid = owner AND evtname <> 'holdfast_subscriptions'"""
+"""The keys (see `stateful_objects`) by which a statement reaches a row of ``parts``."""
+_CALLS: Final = "(SELECT string_agg(call, ';') FROM builtin b WHERE b.oid = ANY (used_routines))"
 
-
-def _deparse(text: str, *trees: str) -> str:
-    """Return SQL for the ``text`` of the current catalog row, if its ``trees`` call one of the built-in functions."""
-    size = " + ".join(f"coalesce(octet_length({tree}::text)::int8, 0)" for tree in trees)
-    return f"""CASE WHEN {size} > {_TREE_BYTES_MAX} THEN {_TOO_LARGE}
-      WHEN concat({", ".join(trees)}) !~ (TABLE pattern) THEN NULL
-      WHEN (tableoid, oid) IN (TABLE locked) THEN '{LOCKED_MARK.decode()}' ELSE {text} END"""
-
-
-# pg_depend has no entries for built-in functions, so stored expressions are searched for their OIDs. Only those
-# that match are deparsed, because deparsing locks the relations. C functions have no source: those named like
-# set_limit count as setters. The listed trigger functions are the CASCADE, SET NULL and SET DEFAULT of foreign keys.
-# octet_length reads no TOAST data. Where a total is limited, the smallest texts are read.
+# Only the expressions that call one of the built-in functions are deparsed, because that locks their relations.
+# C functions have no source: those named like set_limit count as setters. octet_length reads no TOAST data. Where a
+# total is limited, the smallest texts are read.
 _DEFINITIONS_SQL: Final = f"""
 WITH builtin AS (
-  SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid::int8 < 16384 AND proname = ANY ('{{
-    set_config, setseed, currval, lastval, ts_stat, ts_rewrite, pg_advisory_lock, pg_advisory_lock_shared,
-    pg_try_advisory_lock, pg_try_advisory_lock_shared, pg_advisory_xact_lock, pg_advisory_xact_lock_shared,
-    pg_try_advisory_xact_lock, pg_try_advisory_xact_lock_shared, pg_advisory_unlock, pg_advisory_unlock_shared,
-    pg_advisory_unlock_all, query_to_xml, table_to_xml, schema_to_xml, database_to_xml, query_to_xml_and_xmlschema,
-    table_to_xml_and_xmlschema, schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema%(functions)s}}')
-), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
+  SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid::int8 < 16384
+    AND proname = ANY ('{{{", ".join(list_functions(SESSION_TRAITS | Trait.LOCKS))}%(functions)s}}')
 ), locked AS MATERIALIZED (
   SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = ANY (ARRAY(
     SELECT relation FROM pg_lock_status() WHERE mode = 'AccessExclusiveLock'
@@ -128,89 +126,57 @@ WITH builtin AS (
       OVER (PARTITION BY proowner ORDER BY octet_length(prosrc), oid) <= {_OWNER_BYTES_MAX} AS fits
     FROM pg_proc WHERE proname = ANY ($1::name[]) AND oid::int8 >= 16384 AND pronamespace NOT IN (TABLE temporary)
 ), relations AS (
-  SELECT tableoid AS class, oid, relname, relkind, relpersistence FROM pg_class
+  SELECT tableoid, oid, relname, relkind, relpersistence FROM pg_class
   WHERE relname = ANY ($1::name[]) AND oid::int8 >= 16384 AND relkind NOT IN (%(ignored_kinds)s)
     AND relpersistence <> 't'
-), objects (name, key, class, oid, body) AS (
-  SELECT proname, proname || '(', tableoid, oid, concat_ws(';',
-      CASE (SELECT lanname FROM pg_language l WHERE l.oid = prolang)
-        WHEN 'internal' THEN (SELECT min(call) FROM builtin b WHERE b.prosrc = p.prosrc)
-        WHEN 'c' THEN CASE WHEN provolatile = 'v' AND proname ~ '(^|_)(re)?set(_|$)' AND proname !~ '^pg_stat_'
-          THEN 'reset' END ELSE CASE WHEN fits THEN prosrc ELSE {_TOO_LARGE} END END,
-      CASE WHEN prokind = 'a' THEN (SELECT min(call) FROM pg_aggregate JOIN builtin b
-        ON b.oid IN (aggtransfn, aggfinalfn, aggmtransfn, aggminvtransfn, aggmfinalfn) WHERE aggfnoid = p.oid) END,
-      {_deparse("pg_get_function_sqlbody(oid)", "prosqlbody")},
-      {_deparse("pg_get_expr(proargdefaults, 0)", "proargdefaults")})
+), types AS (
+  SELECT tableoid, oid, typname FROM pg_type WHERE typname = ANY ($1::name[]) AND oid::int8 >= 16384
+    AND typtype IN ('d', 'r', 'm') AND typnamespace NOT IN (TABLE temporary)
+), {build_walk("'' = ANY ($1::name[])")}, keyed AS (
+  SELECT key, parts.* FROM parts, LATERAL ({_KEYS}) AS keys (key)
+), objects (name, key, body) AS (
+  SELECT proname::text, proname || '(', CASE (SELECT lanname FROM pg_language l WHERE l.oid = prolang)
+      WHEN 'internal' THEN (SELECT min(call) FROM builtin b WHERE b.prosrc = p.prosrc)
+      WHEN 'c' THEN CASE WHEN provolatile = 'v' AND proname ~ '(^|_)(re)?set(_|$)' AND proname !~ '^pg_stat_'
+        THEN 'reset' END ELSE CASE WHEN fits THEN prosrc ELSE {_TOO_LARGE} END END
     FROM routines p
-  UNION ALL SELECT relname, relname || suffix, part.class, part.oid, body FROM relations c, LATERAL (
-    SELECT '', c.class, c.oid, CASE WHEN relpersistence = 'u' AND relkind = 'r' THEN 'unlogged' END
-    UNION ALL SELECT '=', 0, 0, 'holdfast_remote' WHERE relkind = 'f'
-    UNION ALL SELECT '=', c.class, indexrelid, NULL FROM pg_index WHERE indrelid = c.oid
-    UNION ALL SELECT CASE ev_type WHEN '1' THEN '' ELSE '=' END, tableoid, oid,
-        {_deparse("pg_get_ruledef(oid)", "ev_action", "ev_qual")}
-      FROM pg_rewrite WHERE ev_class = c.oid%(rule_condition)s
-    UNION ALL SELECT '=', 0, 0, 'update pg_settings' FROM pg_rewrite
-      WHERE ev_class = c.oid AND CASE WHEN octet_length(ev_action::text) <= {_TREE_BYTES_MAX}
-        THEN strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0 END
-    UNION ALL SELECT '=', tableoid, oid,
-        {_deparse("replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ')", "tgqual")}
-      FROM pg_trigger WHERE tgrelid = c.oid
-    UNION ALL SELECT '', tableoid, oid, {_deparse(_POLICY_TEXT, "polqual", "polwithcheck")}
-      FROM pg_policy WHERE polrelid = c.oid
-    UNION ALL SELECT '=', tableoid, oid, {_deparse("pg_get_expr(adbin, adrelid)", "adbin")}
-      FROM pg_attrdef WHERE adrelid = c.oid
-    UNION ALL SELECT '=', tableoid, oid, {_deparse("pg_get_expr(conbin, conrelid)", "conbin")}
-      FROM pg_constraint WHERE conrelid = c.oid
-  ) AS part (suffix, class, oid, body)
-  UNION ALL SELECT typname, typname, part.* FROM pg_type t, LATERAL (
-    SELECT t.tableoid, t.oid, {_deparse("typdefault", "typdefaultbin")}
-    UNION ALL SELECT tableoid, oid, {_deparse("pg_get_expr(conbin, 0)", "conbin")}
-      FROM pg_constraint WHERE contypid = t.oid
-  ) AS part WHERE typname = ANY ($1::name[]) AND t.oid::int8 >= 16384 AND typtype IN ('d', 'r', 'm')
-    AND typnamespace NOT IN (TABLE temporary)
-  UNION ALL SELECT '', * FROM (
-    SELECT ' ' || oprname, tableoid, oid, (SELECT call FROM builtin b WHERE b.oid = oprcode) FROM pg_operator
-      WHERE oprnamespace NOT IN (TABLE temporary)
-    UNION ALL SELECT coalesce(typname::text, ''), k.tableoid, k.oid, (SELECT call FROM builtin b WHERE b.oid = castfunc)
-      FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid::int8 >= 16384
-      WHERE NOT EXISTS (SELECT FROM pg_type WHERE oid IN (castsource, casttarget) AND typnamespace IN (TABLE temporary))
-    UNION ALL SELECT unnest('{{create,alter,drop,grant,revoke,refresh}}'::text[]), tableoid, oid, NULL
-      FROM pg_event_trigger WHERE evtname <> 'holdfast_subscriptions'
-  ) AS unnamed WHERE oid >= 16384 AND '' = ANY ($1::name[])
+  UNION ALL SELECT relname, relname, 'unlogged' FROM relations WHERE relpersistence = 'u' AND relkind = 'r'
+  UNION ALL SELECT relname, relname || '=', 'holdfast_remote' FROM relations WHERE relkind = 'f'
+  UNION ALL SELECT name, name || '=', 'update pg_settings' FROM parts
+    WHERE catalog = 'pg_rewrite'::regclass AND 'pg_settings'::regclass::oid = ANY (used_relations)
+  UNION ALL SELECT name, key, CASE WHEN is_too_large THEN {_TOO_LARGE}
+      WHEN (class, oid) IN (TABLE locked) THEN '{LOCKED_MARK.decode()}' ELSE {build_part_text(_CALLS)} END
+    FROM keyed parts WHERE is_too_large OR used_routines && ARRAY(SELECT oid FROM builtin)
 ), uses AS (
-  SELECT name, key, class, refclassid, CASE refclassid
-      WHEN 'pg_proc'::regclass THEN (SELECT proname || '(' FROM pg_proc WHERE oid = refobjid)
-      WHEN 'pg_operator'::regclass THEN (SELECT ' ' || oprname FROM pg_operator WHERE oid = refobjid)
+  SELECT name, key, class, used_class, CASE used_class
+      WHEN 'pg_proc'::regclass THEN (SELECT proname || '(' FROM pg_proc WHERE oid = used)
+      WHEN 'pg_operator'::regclass THEN (SELECT ' ' || oprname FROM pg_operator WHERE oid = used)
       WHEN 'pg_class'::regclass THEN (
-        SELECT relname::text FROM pg_class WHERE oid = refobjid AND relkind NOT IN (%(ignored_kinds)s))
+        SELECT relname::text FROM pg_class WHERE oid = used AND relkind NOT IN (%(ignored_kinds)s))
       WHEN 'pg_type'::regclass THEN (
         SELECT coalesce((SELECT typname FROM pg_type WHERE oid = t.typelem AND typarray = t.oid), typname)::text
-        FROM pg_type t WHERE oid = refobjid) END AS used
-  FROM objects, LATERAL (
-    SELECT refclassid, refobjid FROM pg_depend WHERE classid = class AND objid = oid AND refobjid::int8 >= 16384
-      AND (deptype = 'n' AND classid <> 'pg_cast'::regclass OR refclassid::int8 = 'pg_proc'::regclass::int8
-        OR classid = 'pg_type'::regclass AND refclassid = classid) OFFSET 0) AS dependencies
+        FROM pg_type t WHERE oid = used) END AS used
+  FROM dependencies parts, LATERAL ({_KEYS}) AS keys (key)
+  WHERE deptype = 'n' AND class <> 'pg_cast'::regclass OR used_class = 'pg_proc'::regclass
+    OR class = 'pg_type'::regclass AND used_class = class
 )
-SELECT name::text, key, '', CASE WHEN octet_length(body) > {SOURCE_BYTES_MAX} OR sum(octet_length(body))
+SELECT name, key, '', CASE WHEN octet_length(body) > {SOURCE_BYTES_MAX} OR sum(octet_length(body))
     OVER (ORDER BY octet_length(body) ROWS UNBOUNDED PRECEDING) > {_READ_BYTES_MAX} THEN {_TOO_LARGE} ELSE body END
   FROM objects WHERE body <> ''
-UNION ALL SELECT name, 'holdfast_call_' || oid || '(', key, '' FROM objects WHERE class = 'pg_proc'::regclass
-UNION ALL SELECT name, key, '', 'holdfast_remote' FROM objects WHERE key ~ '^dblink(_exec|_open|_send_query)?[(]'
+UNION ALL SELECT proname, 'holdfast_call_' || oid || '(', proname || '(', '' FROM routines
+UNION ALL SELECT proname, proname || '(', '', 'holdfast_remote' FROM routines
+  WHERE proname ~ '^dblink(_exec|_open|_send_query)?$'
 UNION ALL SELECT DISTINCT name, key, used, '' FROM uses WHERE used <> ''
 UNION ALL SELECT DISTINCT name, CASE WHEN key ~ '[(=]$' THEN key ELSE key || '=' END, used || '=', '' FROM uses
-  WHERE used <> '' AND refclassid = 'pg_class'::regclass AND class IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)
-UNION ALL SELECT relname, relname || '=', (SELECT relname || '=' FROM pg_class WHERE oid = child), ''
-  FROM relations c, LATERAL (
-    SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid
-    UNION ALL SELECT tgconstrrelid FROM pg_trigger
-      WHERE tgrelid = c.oid AND tgfoid IN (1646, 1647, 1650, 1651, 1652, 1653)
-  ) AS cascades (child)%(dependence)s"""
+  WHERE used <> '' AND used_class = 'pg_class'::regclass AND class IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)
+UNION ALL SELECT name, name || '=', (SELECT relname || '=' FROM pg_class WHERE oid = used_relations[1]), ''
+  FROM parts WHERE role IN ('child', 'cascade')%(dependence)s"""
 
 _ROUTING_PARTS: Final = {
     "ignored_kinds": "'i', 'I', 't'",
     "builtin_version": " UNION ALL SELECT '', 16384, 'built-in'",
     "functions": f", {FUNCTIONS_RATED_BY_TEXT}",
-    "rule_condition": " AND relkind <> 'm'",  # only REFRESH runs the query of a materialized view
+    "rule_condition": " AND role <> 'refresh'",
     "dependence": DEPENDENCE_SQL,
 }
 """The variable parts of both queries, for a standby that receives routed reads."""

@@ -11,17 +11,18 @@ two constants below.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
+from holdfast.core.sql.builtin_functions import LOCAL_EXTENSIONS, Trait, has_trait
+from holdfast.core.sql.catalog_walk import SOURCE_BYTES_MAX, build_walk
 from holdfast.core.sql.lexer import Statement
 from holdfast.core.sql.script import analyze
 from holdfast.proxy.protocol.catalog_queries import CATALOG_SETTINGS
 from holdfast.proxy.protocol.inspection import InspectionRow, build_statement, build_transaction
 from holdfast.proxy.protocol.prerequisites import runs_no_user_code
-from holdfast.proxy.protocol.server_dependence import LOCAL_EXTENSIONS
 
 
 class Effect(IntEnum):
@@ -60,76 +61,53 @@ _OTHER_COMMAND: Final = re.compile(
 )
 """All commands in the manual's "SQL Commands" that a replayed routine must not contain, wherever they appear."""
 
-_VOLATILE_BUILTINS: Final = {
-    Effect.READS: re.compile(
-        rb"random(_normal)?|array_(sample|shuffle)|gen_random_uuid|uuidv[47]|clock_timestamp|timeofday|current_query"
-        rb"|pg_sleep(_for|_until)?|pg_is_in_recovery|system|bernoulli"
-    ),
-    Effect.WRITES: re.compile(
-        rb"nextval|pg_notify|set_config|RI_FKey_\w+|unique_key_recheck|suppress_redundant_updates_trigger"
-        rb"|tsvector_update_trigger(_column)?"
-    ),
-    Effect.LOCKS: re.compile(rb"pg_(try_)?advisory_\w+"),
-}
-_EXCLUDED_STABLE: Final = re.compile(rb"_to_xml|^(txid_current|pg_current_xact_id)(_if_assigned)?$")
-"""The first kind reads relations that no word names. A transaction ID can match by chance, but in another epoch."""
+_EFFECT_BY_TRAIT: Final = {Trait.LOCKS: Effect.LOCKS, Trait.WRITES: Effect.WRITES, Trait.READS: Effect.READS}
 _EXCLUDED_COMPILED: Final = "checkauthtrigger, gettransactionid, st_fromflatgeobuftotable"
 """The exceptions in `LOCAL_EXTENSIONS`, all from PostGIS. They use a lock, the transaction ID, and DDL."""
 
-# pg_depend omits built-in functions, so stored expressions are searched for OIDs. Nothing here locks a user's relation.
+_NEVER_IMPLICIT: Final = (
+    "pg_proc, pg_rewrite, pg_trigger, pg_attrdef, pg_policy, pg_constraint, pg_class, pg_statistic_ext, "
+    "pg_event_trigger, pg_foreign_data_wrapper, pg_language, pg_transform"
+)
+"""The routines on which any other object depends, such as a type or a text search parser, can run without a name."""
+
 _OBJECTS_SQL: Final = f"""
 WITH routines AS (
-  SELECT 'p' || p.oid AS key, p.*, (SELECT lanname FROM pg_language l WHERE l.oid = prolang AND lanpltrusted)
+  SELECT 'p' || p.oid AS key, tableoid, p.*, (SELECT lanname FROM pg_language l WHERE l.oid = prolang AND lanpltrusted)
   FROM pg_proc p WHERE p.oid = ANY ($2::oid[])
-), trees (key, kind, tree) AS (
-  SELECT key, 'use', concat(prosqlbody, proargdefaults) FROM routines WHERE oid >= 16384
-  UNION ALL SELECT 'r' || ev_class, CASE ev_type WHEN '1' THEN 'use' ELSE 'write' END, concat(ev_action, ev_qual)
-    FROM pg_rewrite WHERE ev_class = ANY ($3::oid[])
-  UNION ALL SELECT 'r' || tgrelid, 'write', concat(tgqual, ':funcid ', tgfoid, ' :relid ', tgconstrrelid)
-    FROM pg_trigger WHERE tgrelid = ANY ($3)
-  UNION ALL SELECT 'r' || adrelid, 'write', adbin::text FROM pg_attrdef WHERE adrelid = ANY ($3)
-  UNION ALL SELECT 'r' || polrelid, 'use', concat(polqual, polwithcheck) FROM pg_policy WHERE polrelid = ANY ($3)
-  UNION ALL SELECT 'r' || conrelid, 'use', conbin::text FROM pg_constraint WHERE conrelid = ANY ($3)
-  UNION ALL SELECT 'r' || indrelid, 'use', concat(indexprs, indpred) FROM pg_index WHERE indrelid = ANY ($3)
-  UNION ALL SELECT 'r' || stxrelid, 'use', stxexprs::text FROM pg_statistic_ext WHERE stxrelid = ANY ($3)
-  UNION ALL SELECT 'r' || partrelid, 'use', partexprs::text FROM pg_partitioned_table WHERE partrelid = ANY ($3)
-  UNION ALL SELECT 'implicit', 'use', conbin::text FROM pg_constraint WHERE $4::bool AND contypid >= 16384
-  UNION ALL SELECT 'implicit', 'write', typdefaultbin::text FROM pg_type WHERE $4 AND oid >= 16384 AND typtype = 'd'
-), calls (key, routine) AS (
-  SELECT key, prosupport::oid FROM routines WHERE oid >= 16384
-  UNION ALL SELECT 'p' || aggfnoid::oid, unnest(ARRAY[aggtransfn, aggfinalfn, aggcombinefn, aggserialfn,
-      aggdeserialfn, aggmtransfn, aggminvtransfn, aggmfinalfn]::oid[])
-    FROM pg_aggregate WHERE aggfnoid = ANY ($2) AND aggfnoid >= 16384
-  UNION ALL SELECT 'n' || proname, oid FROM pg_proc WHERE proname = ANY ($1::name[])
-  UNION ALL SELECT 'unusual', oid FROM pg_proc WHERE $5::bool AND oid >= 16384 AND proname ~ '[^a-zA-Z0-9_]'
-  UNION ALL SELECT 'implicit', oprcode FROM pg_operator WHERE $4 AND oid >= 16384
-  UNION ALL SELECT 'implicit', castfunc FROM pg_cast WHERE $4 AND oid >= 16384
-  UNION ALL SELECT 'implicit', amproc FROM pg_amproc WHERE $4 AND oid >= 16384
-  UNION ALL SELECT 'implicit', refobjid FROM pg_depend
-    WHERE $4 AND refclassid = 'pg_proc'::regclass AND refobjid >= 16384 AND classid <> ALL ('{{
-      pg_proc, pg_rewrite, pg_trigger, pg_attrdef, pg_policy, pg_constraint, pg_class, pg_statistic_ext,
-      pg_event_trigger, pg_foreign_data_wrapper, pg_language, pg_transform}}'::regclass[])
+), relations AS (SELECT tableoid, * FROM pg_class WHERE oid = ANY ($3::oid[])
+), types AS (SELECT tableoid, * FROM pg_type WHERE $4::bool AND oid >= 16384 AND typtype = 'd'
+), {build_walk("$4")}, keyed AS (
+  SELECT CASE owner_class WHEN 'pg_proc'::regclass THEN 'p' || owner WHEN 'pg_class'::regclass THEN 'r' || owner
+      ELSE 'implicit' END AS key,
+    CASE WHEN role IN ('write', 'cascade') THEN 'write' ELSE 'use' END AS kind, *
+  FROM parts WHERE (class, oid) NOT IN (SELECT tableoid, oid FROM pg_event_trigger
+    WHERE evtevent NOT IN ('ddl_command_start', 'ddl_command_end') OR 'SELECT INTO' <> ALL (evttags))
 )
-SELECT key, 'use', 'p' || routine FROM calls WHERE routine <> 0
-UNION ALL SELECT DISTINCT key, kind, CASE found[1] WHEN 'relid' THEN 'r' ELSE 'p' END || found[2]
-  FROM trees, regexp_matches(tree, ':(relid|funcid|aggfnoid|winfnoid|tsmhandler) ([1-9][0-9]*)', 'g') AS found
-UNION ALL SELECT key, 'effect', 'LOCKS' FROM trees WHERE strpos(tree, '{{ROWMARKCLAUSE') > 0
+SELECT key, kind, 'p' || unnest(used_routines) FROM keyed
+UNION SELECT key, kind, 'r' || unnest(used_relations) FROM keyed
+UNION ALL SELECT key, 'effect', 'UNKNOWN' FROM keyed WHERE is_too_large
+UNION ALL SELECT key, 'effect', 'LOCKS' FROM keyed WHERE locks_rows
+UNION ALL SELECT key, 'effect', 'WRITES' FROM keyed WHERE writes AND catalog = 'pg_proc'::regclass
+UNION ALL SELECT 'implicit', 'use', 'p' || refobjid FROM pg_depend
+  WHERE $4 AND refclassid = 'pg_proc'::regclass AND refobjid >= 16384
+    AND classid <> ALL ('{{{_NEVER_IMPLICIT}}}'::regclass[])
+UNION ALL SELECT 'n' || proname, 'use', 'p' || oid FROM pg_proc WHERE proname = ANY ($1::name[])
 UNION ALL SELECT 'n' || relname, 'use', 'r' || oid FROM pg_class WHERE relname = ANY ($1)
+UNION ALL SELECT 'unusual', 'use', 'p' || oid FROM pg_proc WHERE $5::bool AND oid >= 16384 AND proname ~ '[^a-zA-Z0-9_]'
 UNION ALL SELECT 'unusual', 'use', 'r' || oid FROM pg_class WHERE $5 AND oid >= 16384 AND relname ~ '[^a-zA-Z0-9_]'
-UNION ALL SELECT 'r' || inhparent, 'use', 'r' || inhrelid FROM pg_inherits WHERE inhparent = ANY ($3)
-UNION ALL SELECT 'r' || inhrelid, 'use', 'r' || inhparent FROM pg_inherits WHERE inhrelid = ANY ($3)
-UNION ALL SELECT 'implicit', 'write', 'p' || evtfoid FROM pg_event_trigger
-  WHERE $4 AND evtevent IN ('ddl_command_start', 'ddl_command_end') AND 'SELECT INTO' = ANY (evttags) IS NOT FALSE
 UNION ALL SELECT 'r' || oid, 'effect',
     CASE WHEN relkind NOT IN ('r', 'p', 'v', 'm', 'S', 'c', 'i', 'I', 't') THEN 'UNKNOWN'
       WHEN relpersistence = 'u' THEN 'UNLOGGED' ELSE 'READS' END
-  FROM pg_class WHERE oid = ANY ($3)
+  FROM relations
 UNION ALL SELECT key, CASE provolatile WHEN 'v' THEN 'volatile' ELSE 'stable' END, proname::text
   FROM routines WHERE oid < 16384
-UNION ALL SELECT key, 'source', prosrc FROM routines WHERE oid >= 16384 AND lanname IN ('sql', 'plpgsql')
+UNION ALL SELECT key, 'source', prosrc FROM routines
+  WHERE oid >= 16384 AND lanname IN ('sql', 'plpgsql') AND octet_length(prosrc) <= {SOURCE_BYTES_MAX}
 UNION ALL SELECT key, 'effect', CASE
-    WHEN lanname IN ('sql', 'plpgsql') AND concat(prosqlbody) !~ ':commandType [^1]'
-      AND prosrc !~* '[[:<:]](re)?set[[:>:]]' AND (lanname = 'plpgsql' OR prosrc !~* 'into') THEN 'READS'
+    WHEN octet_length(prosrc) > {SOURCE_BYTES_MAX} THEN 'UNKNOWN'
+    WHEN lanname IN ('sql', 'plpgsql') AND prosrc !~* '[[:<:]](re)?set[[:>:]]'
+      AND (lanname = 'plpgsql' OR prosrc !~* 'into') THEN 'READS'
     WHEN lanname IN ('sql', 'plpgsql') OR prokind = 'a'
       OR prolang = 12 AND prosrc ~ '^(multi)?range_constructor[0-3]$'
       OR prolang IN (12, 13) AND (SELECT extname FROM pg_extension e WHERE e.oid = (
@@ -138,7 +116,7 @@ UNION ALL SELECT key, 'effect', CASE
     THEN CASE WHEN provolatile = 'v' AND 'internal'::regtype::oid <> ALL (proargtypes) THEN 'WRITES' ELSE 'READS' END
     ELSE 'UNKNOWN' END
   FROM routines WHERE oid >= 16384"""
-"""The rows for `EffectGraph.add`. The languages 12 and 13 are internal and C.
+"""The rows for `ObjectReader`. The languages 12 and 13 are internal and C.
 
 Index support functions, which take the type internal, are volatile only because they declare nothing. So are
 most routines in SQL and PL/pgSQL. Their volatility counts only if they may write in a way that `_WRITE` does not find.
@@ -193,12 +171,14 @@ def _find_keys(statement: Statement) -> set[bytes]:
     return keys
 
 
-def _rate_volatile_builtin(name: bytes) -> Effect:
-    return next((effect for effect, names in _VOLATILE_BUILTINS.items() if names.fullmatch(name)), Effect.UNKNOWN)
+def _rate_builtin(name: str, *, is_volatile: bool) -> Effect:
+    if not is_volatile:
+        return Effect.UNKNOWN if has_trait(name, Trait.NOT_REPEATABLE) else Effect.READS
+    return next((effect for trait, effect in _EFFECT_BY_TRAIT.items() if has_trait(name, trait)), Effect.UNKNOWN)
 
 
 def build_objects_query(keys: set[bytes]) -> bytes:
-    """Return the messages that read the rows for `EffectGraph.add`."""
+    """Return the messages that read the rows for `ObjectReader`."""
     arrays = [
         b"{%b}" % b",".join(b'"%b"' % key[1:] for key in sorted(keys) if key.startswith(prefix))
         for prefix in (b"n", b"p", b"r")
@@ -207,34 +187,51 @@ def build_objects_query(keys: set[bytes]) -> bytes:
     return build_transaction(CATALOG_SETTINGS, build_statement(_OBJECTS_SQL, *arrays, *flags))
 
 
+def summarize_routine(source: bytes) -> CodeSummary:
+    summary = CodeSummary()
+    summary.add_text(source, is_routine=True)
+    return summary
+
+
+class ObjectReader:
+    """The summaries of objects, from the rows of `build_objects_query`. A row may be received twice."""
+
+    def __init__(self, keys: set[bytes], summarize: Callable[[bytes], CodeSummary | None]) -> None:
+        """``summarize`` is `summarize_routine`, but may return None for a source that takes too long."""
+        self._summarize = summarize
+        self._objects = {key: CodeSummary() for key in keys}
+        self._dropped = {key for key in keys if key.startswith((b"p", b"r"))}
+
+    def receive(self, row: InspectionRow) -> None:
+        key, kind, value = row
+        self._dropped.discard(key)
+        summary = self._objects[key]
+        match kind:
+            case b"use":
+                summary.uses.add(value)
+            case b"write":
+                summary.write_uses.add(value)
+            case b"source":
+                source = self._summarize(value) or CodeSummary(Effect.UNKNOWN)
+                summary.add_effect(source.effect)
+                summary.uses |= source.uses
+            case b"volatile" | b"stable":
+                summary.add_effect(_rate_builtin(value.decode(), is_volatile=kind == b"volatile"))
+            case _:
+                summary.add_effect(Effect[value.decode()])
+
+    def finish(self) -> dict[bytes, CodeSummary]:
+        """Return the summaries by key, after the last row."""
+        return self._objects | {key: CodeSummary(Effect.UNKNOWN) for key in self._dropped}
+
+
 class EffectGraph:
     """The part of one database's catalog that has been read."""
 
     def __init__(self) -> None:
         self._objects: dict[bytes, CodeSummary] = {}
 
-    def add(self, keys: set[bytes], rows: Iterable[InspectionRow]) -> None:
-        """Add the complete result of `build_objects_query` for ``keys``."""
-        objects = {key: CodeSummary() for key in keys}
-        dropped = {key for key in keys if key.startswith((b"p", b"r"))}
-        for key, kind, value in rows:
-            dropped.discard(key)
-            summary = objects[key]
-            match kind:
-                case b"use":
-                    summary.uses.add(value)
-                case b"write":
-                    summary.write_uses.add(value)
-                case b"source":
-                    summary.add_text(value, is_routine=True)
-                case b"volatile":
-                    summary.add_effect(_rate_volatile_builtin(value))
-                case b"stable":
-                    summary.add_effect(Effect.UNKNOWN if _EXCLUDED_STABLE.search(value) else Effect.READS)
-                case _:
-                    summary.add_effect(Effect[value.decode()])
-        for key in dropped:
-            objects[key].add_effect(Effect.UNKNOWN)
+    def add(self, objects: dict[bytes, CodeSummary]) -> None:
         self._objects.update(objects)
 
     def rate(self, code: CodeSummary) -> Effect | set[bytes]:

@@ -17,6 +17,8 @@ from typing import Final
 from holdfast.core.model.role_lookup import NAME_BYTES_MAX
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.builtin_functions import Trait, build_function_pattern
+from holdfast.core.sql.catalog_walk import build_walk
 from holdfast.proxy.protocol.catalog_queries import LAST_BUILTIN_OID
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
 from holdfast.proxy.protocol.fast_batch import iter_messages
@@ -66,45 +68,47 @@ BACKEND_SQL: Final = f"""SELECT /* holdfast: reuse, backend */
   {TOKEN_SUPPORT_SQL}"""
 """A row that tells whether the backend is like a new one, and whether it can write commit tokens."""
 
-# An object is unsafe if it has code that is not known to be harmless, if it uses an unsafe object, or if one of its
-# parts is unsafe. PL/pgSQL is left to `BACKEND_SQL`, which sees whether any has run. pg_depend has no rows for built-in
-# functions, so stored expressions are searched for their OIDs. Comparisons and casts need not be spelled out in a
+_HARMLESS_CLASSES: Final = (
+    "pg_namespace, pg_extension, pg_collation, pg_constraint, pg_trigger, pg_publication, pg_language"
+)
+"""The kinds of object, besides routines, relations and types, whose use runs no code of their own."""
+_NAMED_CLASSES: Final = (
+    "pg_proc, pg_class, pg_type, pg_rewrite, pg_policy, pg_attrdef, pg_constraint, pg_trigger, pg_operator, pg_cast, "
+    "pg_am, pg_amop, pg_amproc, pg_opclass, pg_opfamily, pg_language, pg_statistic_ext, pg_publication_rel, "
+    "pg_foreign_data_wrapper, pg_foreign_server, pg_user_mapping, pg_ts_template, pg_ts_dict"
+)
+"""The kinds of object that a statement reaches only through a routine, relation, type or operator that it names."""
+_IS_UNKNOWN_CLASS: Final = f"<> ALL ('{{pg_proc, pg_class, pg_type, {_HARMLESS_CLASSES}}}'::regclass[])"
+
+# An object is unsafe if it has code that is not known to be harmless, or if one of its parts uses an unsafe object.
+# PL/pgSQL is left to `BACKEND_SQL`, which sees whether any has run. Comparisons and casts need not be spelled out in a
 # statement, so they make the whole database unsafe, unless only a value of an extension's type can reach them.
 # A plain index scan would hide the dead entries that `CatalogVersion.history` counts.
-NAMES_SQL: Final = """SET /* holdfast: reuse */ search_path = pg_catalog, pg_temp;
+NAMES_SQL: Final = f"""SET /* holdfast: reuse */ search_path = pg_catalog, pg_temp;
 SET /* holdfast: reuse */ statement_timeout = '1s';
 SET /* holdfast: reuse */ jit = off;
 SET /* holdfast: reuse */ enable_indexscan = off;
 WITH /* holdfast: reuse, names */ RECURSIVE builtin AS (
-  SELECT oid, proname, (provolatile <> 'v' OR proname ~ '^pg_(try_)?advisory_' OR proname IN (
-      'nextval', 'currval', 'lastval', 'setval', 'random', 'gen_random_uuid', 'uuidv4', 'uuidv7', 'clock_timestamp',
-      'timeofday', 'pg_sleep', 'pg_notify', 'pg_is_in_recovery', 'pg_current_wal_lsn', 'pg_current_wal_insert_lsn'))
-    AND proname !~ 'to_xml|validator|_in$|^pg_input|^pg_get_.*(def|expr)$|^ts_(lexize|parse|debug|token)' AS is_safe
+  SELECT tableoid, oid, proname, (provolatile <> 'v' OR proname ~ '{build_function_pattern(Trait.DISCARDED)}')
+    AND proname !~ '{build_function_pattern(Trait.NOT_DISCARDED)}' AS is_safe
   FROM pg_proc WHERE oid < 16384
 ), base_types AS (SELECT oid FROM pg_type WHERE oid >= 16384 AND typtype = 'b' AND typcategory <> 'A'
-), expressions (class, object, tree) AS (
-  SELECT tableoid, oid, concat(ev_action, ev_qual) FROM pg_rewrite WHERE oid >= 16384
-  UNION ALL SELECT tableoid, oid, concat(polqual, polwithcheck) FROM pg_policy
-  UNION ALL SELECT tableoid, oid, adbin::text FROM pg_attrdef
-  UNION ALL SELECT tableoid, oid, conbin::text FROM pg_constraint
-  UNION ALL SELECT tableoid, oid, tgqual::text FROM pg_trigger
-  UNION ALL SELECT tableoid, oid, typdefaultbin::text FROM pg_type
-), uses (class, object, used_class, used) AS MATERIALIZED (
-  SELECT classid, objid, refclassid, refobjid FROM pg_depend WHERE objid >= 16384
-  UNION ALL SELECT refclassid, refobjid, classid, objid FROM pg_depend WHERE objid >= 16384 AND deptype IN ('a', 'i')
-    AND refclassid = ANY ('{pg_class,pg_type,pg_opclass,pg_opfamily}'::regclass[])
-  UNION ALL SELECT 'pg_class'::regclass, inhparent, 'pg_class'::regclass, inhrelid FROM pg_inherits
-  UNION ALL SELECT 'pg_class'::regclass, confrelid, tableoid, oid FROM pg_constraint WHERE contype = 'f'
+), routines AS (SELECT tableoid, * FROM pg_proc WHERE oid >= 16384
+), relations AS (SELECT tableoid, * FROM pg_class WHERE oid >= 16384 AND relkind NOT IN ('i', 'I', 't')
+), types AS (SELECT tableoid, * FROM pg_type WHERE oid >= 16384
+), {build_walk("false")}, uses (class, object, used_class, used) AS MATERIALIZED (
+  SELECT owner_class, owner, used_class, used FROM dependencies
+  UNION SELECT owner_class, owner, 'pg_proc'::regclass, unnest(used_routines) FROM parts
+  UNION SELECT owner_class, owner, 'pg_class'::regclass, unnest(used_relations) FROM parts
 ), unsafe (class, object) AS (
-  SELECT p.tableoid, p.oid FROM pg_proc p JOIN pg_language l ON l.oid = prolang
-    WHERE p.oid >= 16384 AND (lanname <> 'plpgsql' OR proargdefaults IS NOT NULL OR prosupport <> 0)
-  UNION SELECT class, object FROM expressions, regexp_matches(tree, 'funcid ([0-9]+)', 'g') AS called
-    WHERE called[1]::oid IN (SELECT oid FROM builtin WHERE NOT is_safe)
+  SELECT p.tableoid, p.oid FROM routines p JOIN pg_language l ON l.oid = prolang
+    WHERE lanname <> 'plpgsql' OR proargdefaults IS NOT NULL OR prosupport <> 0
+  UNION SELECT tableoid, oid FROM builtin WHERE NOT is_safe
   UNION SELECT tableoid, oid FROM pg_class WHERE relkind = 'f' OR relname ~ '^pg_statistic'
     OR relkind = 'v' AND oid < 16384
       AND relname NOT IN ('pg_stat_activity', 'pg_stat_ssl', 'pg_locks', 'pg_prepared_statements', 'pg_cursors')
-  UNION SELECT tableoid, oid FROM pg_operator WHERE oid >= 16384
-  UNION SELECT tableoid, oid FROM pg_cast WHERE oid >= 16384 AND castfunc <> 0
+  UNION SELECT owner_class, owner FROM parts WHERE is_too_large
+  UNION SELECT used_class, used FROM uses WHERE used_class {_IS_UNKNOWN_CLASS}
   UNION SELECT uses.class, uses.object FROM uses JOIN unsafe ON (used_class, used) = (unsafe.class, unsafe.object)
 ), operators AS (
   SELECT *, oprname ~ '^([<>]?=?|<>|!?~~?[*]?)$' AS is_implicit FROM pg_operator WHERE oid >= 16384
@@ -125,10 +129,8 @@ UNION ALL SELECT 'database', 'unsafe' WHERE EXISTS (
     WHERE is_implicit AND oprleft NOT IN (TABLE base_types) AND oprright NOT IN (TABLE base_types)
   UNION ALL SELECT FROM pg_cast WHERE oid >= 16384 AND castfunc <> 0 AND castsource NOT IN (TABLE base_types)
     AND (castcontext = 'i' OR casttarget NOT IN (TABLE base_types))
-  UNION ALL SELECT FROM unsafe WHERE class::regclass::text <> ALL ('{pg_proc,pg_class,pg_type,pg_rewrite,pg_policy,
-    pg_attrdef,pg_constraint,pg_trigger,pg_operator,pg_cast,pg_am,pg_amop,pg_amproc,pg_opclass,pg_opfamily,pg_language,
-    pg_statistic_ext,pg_publication_rel,pg_foreign_data_wrapper,pg_foreign_server,pg_user_mapping,pg_ts_template,
-    pg_ts_dict}'))"""
+  UNION ALL SELECT FROM pg_depend WHERE objid >= 16384 AND classid <> ALL ('{{{_NAMED_CLASSES}}}'::regclass[])
+    AND ((refclassid, refobjid) IN (TABLE unsafe) OR refobjid >= 16384 AND refclassid {_IS_UNKNOWN_CLASS}))"""
 """The rows for `CatalogNames.from_rows`. This changes settings, so the connection must be closed afterwards."""
 
 

@@ -17,8 +17,10 @@ from enum import Enum, IntEnum, auto
 from functools import lru_cache
 from typing import Final, TypeVar
 
+from holdfast.core.sql.builtin_functions import Trait, list_functions
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.core.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
+from holdfast.core.sql.outline import is_unknown_code
 from holdfast.core.sql.read_only_transactions import PrimaryNeed, rate_code
 from holdfast.core.sql.script import analyze, extract_code, has_body, strip_comments
 from holdfast.proxy.protocol.server_dependence import NEED_BY_MARK, SERVER_IDENTITY_KEYS
@@ -68,12 +70,7 @@ _SESSION_LEVEL_EFFECT: Final = re.compile(
     rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings"
 )
 _TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
-_QUERY_FUNCTIONS: Final = (
-    b"ts_rewrite",
-    *(b"%b_to_xml%b" % (of, end) for of in (b"table", b"schema", b"database") for end in (b"", b"_and_xmlschema")),
-)
-"""Built-in functions that read relations which the statement names in a string, or not at all."""
-_RUNS_QUERY: Final = re.compile(rb'\b(?:%b)"?\s*+\(' % b"|".join(_QUERY_FUNCTIONS))
+_RUNS_QUERY: Final = re.compile(rb'\b(?:%b)"?\s*+\(' % "|".join(list_functions(Trait.RUNS_QUERY)).encode())
 _SETS_SEED: Final = re.compile(rb'\bsetseed"?\s*+\(')
 _SET_CONFIG: Final = re.compile(rb'\bset_config"?\s*+\(')
 _SET_LISTED: Final = re.compile(  # as pg_dump does; the server can list these parameters
@@ -89,12 +86,8 @@ _PLAIN_CALL: Final = (
 _PLAIN_CALLS: Final = re.compile(rb"select %b(?>(?: , %b)*)" % (_PLAIN_CALL, _PLAIN_CALL))
 _SHORT_STRING: Final = re.compile(r"[\w.$]{1,200}", re.ASCII)
 _RISKY_WORDS: Final = frozenset(
-    (
-        *(b"do", b"set_config", b"pg_settings", b"query_to_xml", b"query_to_xml_and_xmlschema", b"ts_stat"),
-        *(b"pg_advisory_lock", b"pg_try_advisory_lock", b"pg_advisory_lock_shared", b"pg_try_advisory_lock_shared"),
-        *(b"pg_advisory_unlock", b"pg_advisory_unlock_shared", b"pg_advisory_unlock_all", b"function", b"procedure"),
-        b"setseed",
-        *_QUERY_FUNCTIONS,
+    map(
+        str.encode, ("do", "pg_settings", "function", "procedure", *list_functions(Trait.SETS_STATE | Trait.RUNS_QUERY))
     )
 )
 _INTERPRETS_STRINGS: Final = re.compile(rb"set_config|query_to_xml|ts_stat")
@@ -108,7 +101,7 @@ _Item = TypeVar("_Item")
 _LITERAL_BYTES_MAX: Final = 16 * 1024
 """The length of the start of a statement in which string constants, such as a DO block, are searched for names."""
 _NAME_BYTES_MAX: Final = 63
-_SEQUENCE_READS: Final = (b"currval(", b"lastval(")
+_SEQUENCE_READS: Final = tuple(f"{name}(".encode() for name in list_functions(Trait.READS_SEQUENCE))
 _HANDLER: Final = re.compile(  # PL/pgSQL's conditions that cover SQLSTATE 55000, and the other procedural languages
     rb"""\b(?:when|or)\s++"?others\b|object_not_in_prerequisite_state|\bsqlstate\W++55000"""
     rb"|\b(?:try|eval|catch)\s*+[:{]"
@@ -317,7 +310,7 @@ class Hazards:
         words = split_words(sql) if words is None else words
         if not self.words.isdisjoint(words) or not (self._written.isdisjoint(words) or _WRITES.isdisjoint(words)):
             return True
-        return bool(self._symbols) and any(symbol in sql for symbol, _ in self._symbols)
+        return is_unknown_code(sql) or any(symbol in sql for symbol, _ in self._symbols)
 
     def names_sequence_reader(self, sql: bytes) -> bool:
         return self.sequence_readers is not None and self.sequence_readers.is_named_in(sql)
