@@ -451,6 +451,8 @@ async def test_burst_of_expensive_writes_that_all_differ_is_limited(overload: Ov
     overload.throttle.update(ServerActivity(1, {}))
     for number in range(9):
         await overload.start(f"insert into written select count(*) as c{number} from throttled returning id")
+        # While these wait for connections, the window is not full, and later ones would take the rest of the pool.
+        await overload.wait_until_blocked(min(number + 1, 3))
     await until(lambda: overload.throttle.bursts.wait_count == 6)
     await overload.sample_until(lambda: overload.count("waiting") == 5)
     await overload.wait_until_blocked(4)
