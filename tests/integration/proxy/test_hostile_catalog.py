@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import psycopg
 import pytest
 
 from holdfast.proxy.pool import catalog
+from holdfast.proxy.protocol import stateful_objects
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
 from tests.integration.proxy.test_session_state import SET, Connect, connect, get_catalog, install, pooled
 from tests.support.proxy.cluster import Cluster, fetch, until
@@ -48,6 +50,31 @@ async def test_function_beyond_a_bound_counts_as_stateful(
     assert risks[b"flood("] is StateChangeRisk.OPAQUE
     assert risks[b"enter("] is StateChangeRisk.LIKELY
     assert b"one(" not in risks
+
+
+async def test_function_with_many_dependents_is_rated_in_steps(
+    pooled: Cluster, shared_primary: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog, "STEP_SIZE", 10)
+    monkeypatch.setattr(stateful_objects, "STEP_SIZE", 10)
+    callers = "".join(f"create function caller{number}() returns text return base();" for number in range(200))
+    install(shared_primary, f"create function base() returns text return ''; {callers}")
+    clients = [await connect(), await connect()]
+    await fetch(clients[0], "select base()")
+    await until(lambda: get_catalog(pooled).is_loaded)
+    shared_primary.query(f"create or replace function state.base() returns text return {SET}", "app")
+    calls = asyncio.gather(*(fetch(client, "select caller7()") for client in clients))
+    turns = 0
+    while not calls.done():
+        turns += get_catalog(pooled)._installation is not None
+        await asyncio.sleep(0)
+    await calls
+    assert turns > 1
+    assert {get_catalog(pooled).hazards.risks[b"caller%d(" % number] for number in range(200)} == {
+        StateChangeRisk.LIKELY
+    }
+    assert pooled.proxy is not None
+    assert all(session.exchange.state.settings for session in pooled.proxy._sessions.values())
 
 
 @with_oldest_and_newest

@@ -10,7 +10,7 @@ from holdfast.core.config.policy import ReadRoute
 from holdfast.core.model.quarantine import QuarantineState
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.shared_statements import PREPARED_MAX
-from holdfast.proxy.protocol.stateful_objects import Hazards, HazardsBuilder, StateChangeRisk
+from holdfast.proxy.protocol.stateful_objects import Definition
 from tests.support.proxy.standby_reads import RoutedHarness, harness
 
 __all__ = ["harness"]
@@ -313,11 +313,9 @@ async def test_unverified_state_of_a_parked_connection_is_not_dropped(harness: R
     assert (b"57P01" in harness.sink.written) == is_lost
 
 
-async def test_standby_connection_with_unverified_state_is_not_shared(
-    harness: RoutedHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_standby_connection_with_unverified_state_is_not_shared(harness: RoutedHarness) -> None:
     assert await harness.ask(m.query("select 1 from changed")) is harness.standby
     catalog = harness.endpoint.databases.get_catalog("app", "standby n2")
-    monkeypatch.setattr(HazardsBuilder, "build", lambda self: Hazards({b"changed": StateChangeRisk.LIKELY}))
-    catalog._install()
+    catalog._builder.add(b"changed", [Definition(b"changed", b"changed", b"", b"set work_mem = 100")])
+    list(catalog._install())
     assert harness.standby.sink.is_closing()

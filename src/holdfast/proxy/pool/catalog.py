@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakSet
@@ -35,7 +35,14 @@ from holdfast.proxy.protocol.catalog_queries import (
     build_definitions_query,
     build_versions_query,
 )
-from holdfast.proxy.protocol.stateful_objects import LOCKED_MARK, TOO_LARGE_MARK, Definition, Hazards, HazardsBuilder
+from holdfast.proxy.protocol.stateful_objects import (
+    LOCKED_MARK,
+    STEP_SIZE,
+    TOO_LARGE_MARK,
+    Definition,
+    Hazards,
+    HazardsBuilder,
+)
 from holdfast.system.cpu_budget import CpuBudget
 
 log = structlog.get_logger(__name__)
@@ -63,6 +70,8 @@ class _Version(NamedTuple):
 
 
 _ABSENT: Final = _Version()
+_PAUSE: Final[inspection.InspectionRequest] = (m.SYNC_MESSAGE, lambda row: None)
+"""A round trip during which the event loop serves other clients. The server neither logs nor counts it."""
 
 
 class CatalogCache(CatalogCheckSchedule):
@@ -89,6 +98,9 @@ class CatalogCache(CatalogCheckSchedule):
         self._unswept: set[bytes] = set()  # the names that this sweep has yet to find
         self._missed: set[bytes] = set()  # those that the last sweep did not find
         self._is_loaded = self._is_loading = False
+        self.is_loaded = False
+        """True once ``hazards`` covers the whole catalog."""
+        self._installation: Iterator[None] | None = None
         self._checked_s = 0.0  # the start of the last periodic check
         self._last_error = ""
         self._checksum = ""  # the agent's answer to the last check
@@ -100,11 +112,6 @@ class CatalogCache(CatalogCheckSchedule):
         self._needs_definitions = False
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
-
-    @property
-    def is_loaded(self) -> bool:
-        """True once the whole catalog has been read."""
-        return self._is_loaded
 
     def require_definitions(self) -> None:
         """Read the catalog even without stateful code, for the objects that depend on sequences or on the primary."""
@@ -127,7 +134,7 @@ class CatalogCache(CatalogCheckSchedule):
         self.is_outdated |= is_periodic and began_s >= self.due_s + self.interval_s
         self.charge(began_s)
         self._schedule_last_check()
-        if not (self._is_loaded or self._is_stateless):
+        if not (self.is_loaded or self._is_stateless):
             self.due_s = -math.inf
         checked = {*texts, *samples.values()}
         if self._is_changing and not (is_periodic or self._is_stateless or self._is_complete):
@@ -139,8 +146,7 @@ class CatalogCache(CatalogCheckSchedule):
         else:
             version = UNKNOWN_CATALOG_VERSION if ask_agent is None else (yield from ask_agent)
             error = yield from self._check_version(server, version, checked, is_periodic)
-        if self._installed_count != self._change_count:
-            self._install()
+        yield from self._await_installation()
         if error is not None:
             return self._fail(error)
         if is_periodic:
@@ -278,7 +284,10 @@ class CatalogCache(CatalogCheckSchedule):
             error = yield from inspection.run_request(query, receive)
             if error is not None:
                 return error
-        for name, version in changed.items():
+        # If this is interrupted, the referring names must not be left out, because their versions are unchanged.
+        for count, (name, version) in enumerate(reversed(changed.items()), 1):
+            if not count % STEP_SIZE:
+                yield _PAUSE
             if read_s < self._read_s.get(name, -math.inf):
                 continue  # a later check has overtaken this one
             if name in definitions or self._versions.get(name, _ABSENT).definitions:
@@ -341,7 +350,7 @@ class CatalogCache(CatalogCheckSchedule):
 
         Otherwise every held statement would read the catalog through a new backend before its client is answered.
         """
-        if other._is_loaded:
+        if other.is_loaded:
             for name, definitions in other._builder.by_name.items():
                 self._builder.add(name, definitions)
             self._versions.update(other._versions)
@@ -366,13 +375,32 @@ class CatalogCache(CatalogCheckSchedule):
             if server.catalog is self:
                 server.backend_state.token_argument_count = 0
 
-    def _install(self) -> None:
+    def _await_installation(self) -> inspection.InspectionSteps:
+        """Make ``hazards`` include the changes so far. Concurrent checks advance the same installation."""
+        is_loaded = self._is_loaded
+        change_count = self._change_count
+        while self._installed_count < change_count:
+            self._installation = self._installation or self._install()
+            try:
+                next(self._installation)
+            except StopIteration:
+                self._installation = None
+            else:
+                yield _PAUSE
+        self.is_loaded |= is_loaded
+
+    def _install(self) -> Iterator[None]:
+        change_count = self._change_count
+        new = yield from self._builder.build()
+        if len(new.risks) > STEP_SIZE:
+            yield
         old = self.hazards
-        new = self.hazards = self._builder.build()
+        self.hazards = new
         self.has_hazards = bool(new.risks)
         self.reads_sequences |= new.sequence_readers is not None
-        self._installed_count = self._change_count
-        added = Hazards(dict(new.risks.items() - old.risks.items())) if new.settings <= old.settings else new
+        self._installed_count = change_count
+        changed = {key: risk for key, risk in new.risks.items() if old.risks.get(key) != risk}
+        added = Hazards(changed) if new.settings <= old.settings and len(changed) <= STEP_SIZE else new
         if added.risks:
             self.on_hazards_added()
         if added.risks and (

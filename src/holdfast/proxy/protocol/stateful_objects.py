@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Iterable, Iterator, KeysView, Sequence
+from collections.abc import Generator, Iterable, Iterator, KeysView, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 from functools import lru_cache
@@ -107,6 +107,9 @@ _HANDLER: Final = re.compile(  # PL/pgSQL's conditions that cover SQLSTATE 55000
     rb"|\b(?:try|eval|catch)\s*+[:{]"
 )
 _WORDS_MAX: Final = 20_000
+STEP_SIZE: Final = 2000
+"""The number of objects after which long work lets the event loop serve other clients."""
+_RiskSteps = Generator[None, None, dict[bytes, StateChangeRisk]]
 
 
 def split_words(text: bytes) -> list[bytes]:
@@ -299,7 +302,7 @@ class Hazards:
         """The objects whose effects a commit token may not cover, rated `NOTIFIES` or `WRITES_REMOTELY`; or None."""
         self.settings = frozenset(settings)
         """Names of the parameters that routines set or read."""
-        self._symbols = [(key.strip(), risk) for key, risk in risks.items() if key[:1] in (b"", b" ")]
+        self._symbols = [(key.strip(), risks[key]) for key in risks if key < b"!"]  # empty, or after a space
         self.words = frozenset(key.rstrip(b"(=") for key in risks if not key.endswith(b"="))
         self._written = frozenset(key[:-1] for key in risks if key.endswith(b"="))
 
@@ -431,6 +434,7 @@ class HazardsBuilder:
         self._dependents: dict[bytes, set[Definition]] = {}
         self._spellings: dict[bytes, set[bytes]] = {}  # the names that differ from their key
         self._sources: set[Definition] = set()
+        self._with_handler: set[Definition] = set()
 
     @property
     def used_keys(self) -> KeysView[bytes]:
@@ -448,6 +452,8 @@ class HazardsBuilder:
                 self._dependents.setdefault(dependency, set()).add(definition)
             if definition.ratings or definition.settings:
                 self._sources.add(definition)
+            if definition.has_handler:
+                self._with_handler.add(definition)
 
     def remove(self, name: bytes) -> None:
         if name not in self.by_name:
@@ -459,6 +465,7 @@ class HazardsBuilder:
             for dependency in definition.dependencies:
                 _discard(self._dependents, dependency, definition)
             self._sources.discard(definition)
+            self._with_handler.discard(definition)
 
     def find_referring(self, name: bytes) -> set[bytes]:
         """Return the names whose definitions refer to ``name`` by OID, and therefore change when it is renamed."""
@@ -485,40 +492,42 @@ class HazardsBuilder:
                 names.add(definition.used_name)
         return names.union(words, *(self._spellings[word] for word in words & self._spellings.keys()))
 
-    def build(self) -> Hazards:
-        """Propagate each risk to the objects that use its source."""
-        readers = self._propagate(_Effect.READS_SEQUENCES)
-        handlers = [(key, risk) for key, risk in readers.items() if any(each.has_handler for each in self._by_key[key])]
-        return Hazards(
-            self._propagate(_Effect.STATE),
-            (setting for source in self._sources for setting in source.settings),
-            warning_suppressors=self._build_subset(_Effect.HIDES_WARNINGS),
-            primary_only=self._build_primary_only(),
-            untracked=self._build_subset(_Effect.UNTRACKED),
-            sequence_readers=Hazards(readers) if readers else None,
-            sequence_error_handlers=Hazards(self._add_dependents(handlers)) if handlers else None,
+    def build(self) -> Generator[None, None, Hazards]:
+        """Propagate each risk to the objects that use its source.
+
+        This yields after each `STEP_SIZE` objects. Changes that are made meanwhile may be missing from the result.
+        """
+        risks = yield from self._propagate(_Effect.STATE)
+        suppressors = yield from self._propagate(_Effect.HIDES_WARNINGS)
+        needs = yield from self._propagate(_Effect.PRIMARY_ONLY)
+        untracked = yield from self._propagate(_Effect.UNTRACKED)
+        readers = yield from self._propagate(_Effect.READS_SEQUENCES)
+        handlers = yield from self._add_dependents(
+            [(each.key, readers[each.key]) for each in self._with_handler if each.key in readers]
         )
+        # What only a write runs, such as a trigger, fails on any server, and COPY TO would count as a write.
+        omitted = SERVER_IDENTITY_KEYS | {key for key in needs if key.endswith(b"=") and not key.startswith(b" ")}
+        needs = {key: need for key, need in needs.items() if key not in omitted}
+        subsets = []
+        for subset in (suppressors, needs, untracked, readers, handlers):
+            subsets.append(Hazards(subset) if subset else None)
+            if len(subset) > STEP_SIZE:
+                yield
+        return Hazards(risks, (setting for source in self._sources for setting in source.settings), *subsets)
 
-    def _build_primary_only(self) -> Hazards | None:
-        """Omit what only a write runs, such as triggers: it fails on any server, and COPY TO would count as one."""
-        needs = self._propagate(_Effect.PRIMARY_ONLY)
-        written = {key for key in needs if key.endswith(b"=") and not key.startswith(b" ")}
-        keys = needs.keys() - written - SERVER_IDENTITY_KEYS
-        return Hazards({key: needs[key] for key in keys}) if keys else None
-
-    def _build_subset(self, effect: _Effect) -> Hazards | None:
-        risks = self._propagate(effect)
-        return Hazards(risks) if risks else None
-
-    def _propagate(self, effect: _Effect) -> dict[bytes, StateChangeRisk]:
+    def _propagate(self, effect: _Effect) -> _RiskSteps:
         pending = [(source.key, source.ratings[effect]) for source in self._sources if effect in source.ratings]
         return self._add_dependents(pending)
 
-    def _add_dependents(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
+    def _add_dependents(self, pending: list[tuple[bytes, StateChangeRisk]]) -> _RiskSteps:
         risks: dict[bytes, StateChangeRisk] = {}
+        count = 0
         while pending:
             key, risk = pending.pop()
             if risk > risks.get(key, StateChangeRisk.NONE):
                 risks[key] = risk
                 pending += ((dependent.key, risk) for dependent in self._dependents.get(key, ()))
+            count += 1
+            if not count % STEP_SIZE:
+                yield
         return risks

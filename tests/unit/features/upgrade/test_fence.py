@@ -12,6 +12,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.features.upgrade import fence, objects
 from holdfast.proxy.protocol.stateful_objects import Definition, HazardsBuilder
 from holdfast_lab.memory_dcs import MemoryDcs
+from tests.support.proxy.hazards import build_hazards
 
 
 @pytest.mark.parametrize(("is_command_first", "active", "other"), [(True, "new", "old"), (False, "old", "new")])
@@ -47,7 +48,7 @@ def test_trigger_functions_need_no_check_of_session_state(name: str) -> None:
     (body,) = re.findall(rf"(?s)CREATE FUNCTION \w+\.{name}\(.*?\$\$(.*?)\$\$", objects.INSTALL)
     builder = HazardsBuilder()
     builder.add(b"trigger", [Definition(b"trigger", b"trigger(", b"", body.encode())])
-    assert builder.build().risks == {}
+    assert build_hazards(builder).risks == {}
 
 
 async def test_copy_in_the_target_follows_only_newer_decisions() -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from holdfast.proxy.protocol.activity import CHECKS_BURST, CatalogCheckSchedule, UnverifiedStatements
 from holdfast.proxy.protocol.stateful_objects import Definition, HazardsBuilder, StateChangeRisk
+from tests.support.proxy.hazards import build_hazards
 
 
 @pytest.mark.parametrize(
@@ -29,7 +30,7 @@ def test_risk_of_body_reaches_its_callers(body: str, risk: StateChangeRisk) -> N
     builder = HazardsBuilder()
     builder.add(b"outer", [Definition(b"outer", b"outer(", b"", b"select outer(), Inner ()")])
     builder.add(b"inner", [Definition(b"inner", b"inner(", b"", body.encode())])
-    assert builder.build().rate(b"select outer()", b"") is risk
+    assert build_hazards(builder).rate(b"select outer()", b"") is risk
 
 
 def count_checks(schedule: CatalogCheckSchedule, texts: list[bytes], now_s: float) -> int:
