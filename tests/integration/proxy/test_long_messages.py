@@ -71,6 +71,10 @@ def get_session(trio: ThreeNodeCluster) -> Session:
 
 @pytest.mark.parametrize("is_pipelined", [False, True], ids=["stepwise", "pipelined"])
 async def test_responses_equal_those_of_a_direct_connection(trio: ThreeNodeCluster, is_pipelined: bool) -> None:
+    await compare_scripts(trio, is_pipelined=is_pipelined)
+
+
+async def compare_scripts(trio: ThreeNodeCluster, *, is_pipelined: bool) -> None:
     for name, batches in SCRIPTS.items():
         results = []
         for port in (trio.servers[0].port, 0):

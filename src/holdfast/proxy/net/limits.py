@@ -19,6 +19,12 @@ HELD_BYTES_MAX: Final = 64 * 1024
 PENDING_RESPONSES_MAX: Final = 8192
 """Unanswered messages of a pipeline at which the proxy waits for the server. Some decisions examine all of them."""
 
+TURN_S: Final = 0.01
+"""Time after which a session leaves its remaining messages to the next turn of the event loop."""
+
+TURN_MESSAGES_MIN: Final = 8
+"""Messages that it processes in any case, so that an ordinary batch is never divided."""
+
 WRITE_BUFFER_BYTES: Final = 256 * 1024
 """Output buffered for a slow reader before the proxy stops reading from the other side."""
 

@@ -55,6 +55,7 @@ cdef class Socket:
     cdef object _tls
     cdef bytearray _unsent
     cdef object _queued
+    cdef bytes _unread
     cdef int _mask
     cdef int _input_mask
     cdef unsigned int _edge_flags

@@ -213,6 +213,7 @@ class Socket:
         "_queued",
         "_reactor",
         "_tls",
+        "_unread",
         "_unsent",
         "_write_error",
         "data_callback",
@@ -240,6 +241,7 @@ class Socket:
         self._protocol = protocol
         self._unsent = bytearray()
         self._queued: deque[bytes] | None = None  # follows `_unsent`, which then is not empty
+        self._unread = b""
         self._mask = 0
         self._input_mask = _IN
         self._is_write_buffer_full = False
@@ -283,6 +285,28 @@ class Socket:
             self._is_write_buffer_full = True
             self._protocol.pause_writing()
 
+    def unread(self, data: bytes) -> None:
+        """Deliver ``data`` again in the next turn of the event loop, even if reading is paused, before other input."""
+        if not self._unread:
+            self._reactor.loop.call_soon(self._deliver_unread)
+        self._unread = data + self._unread
+        self.update_interest()
+
+    def _deliver_unread(self) -> None:
+        data = self._unread
+        self._unread = b""
+        if self.is_closing:
+            return
+        self.update_interest()
+        try:
+            if self.data_handler is not None:
+                self.data_handler.on_data(self, data)
+            else:
+                self.data_callback(data)
+        except Exception:
+            self.abort(None)  # as in `Reactor.dispatch_ready`
+            raise
+
     def watch_for_reset(self) -> None:
         """After the end of the input, close the socket as soon as the peer rejects output."""
         self._input_mask = _BROKEN
@@ -292,7 +316,7 @@ class Socket:
         """Register for the events that the current state requires."""
         mask = 0
         if self._descriptor >= 0:
-            if not (self.is_paused or self.is_closing):
+            if not (self.is_paused or self.is_closing or self._unread):
                 mask = self._input_mask
             if self._unsent:
                 mask |= _OUT

@@ -23,6 +23,7 @@ ROUTE: Final = "holdfast.route"
 WAIT_FOR: Final = "holdfast.wait_for"
 SURVIVABLE_ERRORS: Final = "holdfast.survivable_errors"
 TRAFFIC_CLASS: Final = "holdfast.class"
+SESSION_PARAMETERS: Final = (ROUTE, SURVIVABLE_ERRORS, WAIT_FOR)
 AUTO: Final = "auto"
 ROUTES: Final = ("primary", AUTO)
 SETTING_PREFIX_BYTES: Final = SETTING_PREFIX.encode()
@@ -89,7 +90,7 @@ def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[
     """Return the error message and hint for an invalid SET, or None if it is valid."""
     if name == TRAFFIC_CLASS:
         return f"{name} cannot be set after connection start", f"Connect with options='-c {name}=NAME'."
-    if name not in (ROUTE, SURVIVABLE_ERRORS, WAIT_FOR):
+    if name not in SESSION_PARAMETERS:
         hint = f"The available parameters are {ROUTE}, {SURVIVABLE_ERRORS} and {WAIT_FOR}."
         return f'unrecognized configuration parameter "{name}"', hint
     if is_local:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from typing import Final
 
 from holdfast.core.model.errors import ProtocolViolationError
@@ -9,7 +11,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
 from holdfast.core.pgwire.parameters import ServerParameters, intern_parameters
 from holdfast.core.sql.syntax import SYNTAX_PARAMETERS
-from holdfast.proxy.net.limits import PROCESS_ID_BASE
+from holdfast.proxy.net.limits import PROCESS_ID_BASE, TURN_MESSAGES_MIN, TURN_S
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.long_messages import LONG_MESSAGE_BYTES, LongMessages
 from holdfast.proxy.protocol.requests import RequestTracker
@@ -173,14 +175,15 @@ class ResponseTracker:
                 has_failed = kind == m.ERROR
         return False
 
-    def feed(self, data: bytes) -> bytes:
-        """Process server data and return the bytes to forward. Raises `ProtocolViolationError`."""
+    def feed(self, data: bytes, unread: Callable[[bytes], None] | None = None) -> bytes:
+        """Process server data and return the bytes to forward. Raises `ProtocolViolationError`.
+
+        After `TURN_S`, the remaining data is passed to ``unread``, if given, and counts as not received.
+        """
         if self.long_reports is not None:
             data = self.long_reports.feed(data)
         buffer, frames = self._decoder.feed(data)
-        if self._decoder.incomplete_size_bytes > LONG_MESSAGE_BYTES and self._decoder.next_kind in _INSPECTED:
-            self.long_reports = self.long_reports or LongMessages(is_request=False)
-            self.long_reports.take_over(self._decoder)
+        until_s = time.monotonic() + TURN_S
         queue = self.queue
         names = self._names
         self.became_idle = False
@@ -189,7 +192,11 @@ class ResponseTracker:
         out = b""  # output that precedes a removed or replaced message
         begin = 0
         end = 0
-        for kind, start, end in frames:
+        for index, (kind, start, end) in enumerate(frames):
+            if unread and index >= TURN_MESSAGES_MIN and queue.head is not None and time.monotonic() > until_s:
+                self._decoder = FrameDecoder(STREAMABLE)
+                unread(buffer[start:])
+                return out + buffer[begin:start]
             if kind == CONTINUED:
                 continue
             if kind in _INSPECTED and self._inspect_message(kind, buffer[start + 5 : end]):
@@ -232,6 +239,9 @@ class ResponseTracker:
                     if head.is_hidden or head.is_suppressed or (kind == m.NO_DATA and head.is_converted_query):
                         out += buffer[begin:start]
                         begin = end
+        if self._decoder.incomplete_size_bytes > LONG_MESSAGE_BYTES and self._decoder.next_kind in _INSPECTED:
+            self.long_reports = self.long_reports or LongMessages(is_request=False)
+            self.long_reports.take_over(self._decoder)
         return out + buffer[begin:end] if out else buffer[begin:end]
 
     def _on_ready(self, head: PendingResponse | None, status: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
@@ -20,6 +20,7 @@ from holdfast.core.sql.lexer import (
     classify_control,
     get_savepoint_name,
 )
+from holdfast.core.sql.outline import UNKNOWN_QUERY
 from holdfast.core.sql.script import StatementFacts, analyze, extract_code, split_statements
 from holdfast.core.sql.session_effects import (
     EffectKind,
@@ -33,8 +34,14 @@ from holdfast.core.sql.session_effects import (
 )
 from holdfast.core.sql.syntax import depends_on_setting
 from holdfast.proxy.protocol.inspection import VALUE_BYTES_MAX, mark_own
-from holdfast.proxy.protocol.long_messages import LongMessages
-from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
+from holdfast.proxy.protocol.long_messages import LONG_MESSAGE_BYTES, LongMessages
+from holdfast.proxy.protocol.proxy_commands import (
+    SESSION_PARAMETERS,
+    SETTING_PREFIX,
+    WAIT_FOR,
+    get_wait_for_token,
+    parse_lsn_token,
+)
 from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
 from holdfast.proxy.protocol.statement_descriptions import build_definition, make_unmatchable
 
@@ -60,6 +67,8 @@ _SELF_DESCRIBING_TAGS: Final = (b"COMMIT", b"DEALLOCATE ALL", b"DISCARD ALL")
 _UNVERIFIABLE_TAGS: Final = (b"SET", b"RESET", b"LOAD", b"DEALLOCATE", b"SAVEPOINT", b"RELEASE", b"ROLLBACK")
 """Command tags of statements whose effect the server cannot report, such as that on a custom parameter."""
 _RESET_SETTINGS: Final = m.query("; ".join(map(mark_own, ("RESET SESSION AUTHORIZATION", "RESET ROLE", "RESET ALL"))))
+_EXECUTED_BYTES_MAX: Final = 2 * LONG_MESSAGE_BYTES
+"""Limit for the analysis of the prepared statements that one text runs with EXECUTE."""
 _transaction_key_counter = itertools.count(1)
 _TRANSACTION_CONTROLS: Final = frozenset(
     (
@@ -139,7 +148,7 @@ class SessionState(SessionStateBase):
         """The originals of the stand-ins in `prepared` and in the session's input."""
         self._outdated: frozenset[bytes] = EMPTY_SET
         self._dropped: DroppedStatements | None = None
-        self._cursors: frozenset[str] = EMPTY_SET
+        self._cursors: set[str] | None = None
         """Names of the open WITH HOLD cursors."""
         self._script: tuple[bytes, StatementFacts] | None = None  # the query in progress
         self._syntax_changes: dict[bytes, _SyntaxChange] | None = None
@@ -291,17 +300,21 @@ class SessionState(SessionStateBase):
         effects = find_effects(statement, values)
         # EXECUTE takes expressions as arguments, so their values are unknown.
         return effects + [
-            effect for item in self._iter_executed(statement) for effect in find_effects(get_prepared_body(item))
+            effect for item in self._list_executed([statement]) for effect in find_effects(get_prepared_body(item))
         ]
 
-    def _iter_executed(self, statement: Statement) -> Iterator[Statement]:
-        """Yield the prepared statements run by EXECUTE, including under EXPLAIN ANALYZE or CREATE TABLE AS."""
-        if b"execute" not in statement.code:  # tokens are costly
-            return
-        for index, token in enumerate(statement.tokens):
-            if token == (TokenKind.WORD, "execute"):
-                name = statement.name(index + 1).encode("latin-1")
-                yield from analyze(self._get_prepared_sql(name)).possible_statements
+    def _list_executed(self, statements: Iterable[Statement]) -> list[Statement]:
+        """Return the prepared statements run by EXECUTE, including under EXPLAIN ANALYZE or CREATE TABLE AS."""
+        names = dict.fromkeys(
+            statement.name(index + 1).encode("latin-1")
+            for statement in statements
+            if mentions_execute(statement.code)  # tokens are costly
+            for index, token in enumerate(statement.tokens)
+            if token == (TokenKind.WORD, "execute")
+        )
+        is_too_long = sum(len(self.prepared.get(name, b"")) for name in names) > _EXECUTED_BYTES_MAX
+        texts = [UNKNOWN_QUERY] if is_too_long else map(self._get_prepared_sql, names)
+        return [statement for text in texts for statement in analyze(text).possible_statements]
 
     def _get_prepared_sql(self, name: bytes) -> bytes:
         message = self.prepared.get(name)
@@ -358,13 +371,12 @@ class SessionState(SessionStateBase):
 
     def find_executed(self, sql: bytes) -> list[bytes]:
         """Return the texts of the prepared statements that ``sql`` runs with EXECUTE."""
-        statements = (item for item in analyze(sql).possible_statements if mentions_execute(item.code))
-        return [item.sql for statement in statements for item in self._iter_executed(statement)]
+        return [item.sql for item in self._list_executed(analyze(sql).possible_statements)]
 
     def reconcile(self, rows: Sequence[Sequence[bytes]], login: StartupMessage) -> None:
         """Replace the state inferred from SQL text with the server's rows (`inspection.fetch_state`)."""
         pins = {_PINS[kind] for kind, _, _ in rows if kind in _PINS} | (self.pins & {PinReason.UNNAMED_SETTING})
-        self._cursors = frozenset(name.decode("latin-1") for kind, name, _ in rows if kind == b"cursor") or EMPTY_SET
+        self._cursors = {name.decode("latin-1") for kind, name, _ in rows if kind == b"cursor"} or None
         self.channels = tuple(name for kind, name, _ in rows if kind == b"listen")
         prepared = {name for kind, name, _ in rows if kind == b"prepared"}
         if prepared - self.prepared_by_sql:
@@ -436,9 +448,9 @@ class SessionState(SessionStateBase):
         match effect.kind:
             case EffectKind.SET:
                 self._unset(effect.key)
-                if effect.key.startswith(SETTING_PREFIX):
+                if effect.key in SESSION_PARAMETERS:
                     self.proxy_settings = {**self.proxy_settings, effect.key: effect.sql}
-                else:
+                elif not effect.key.startswith(SETTING_PREFIX):
                     self.settings[effect.key] = effect.sql
                 if effect.key == "datestyle":
                     self.pin(PinReason.DATE_STYLE)
@@ -454,9 +466,11 @@ class SessionState(SessionStateBase):
             case EffectKind.PIN if effect.pin is not None:
                 self.pins |= {effect.pin}
                 if effect.pin is PinReason.CURSOR:
-                    self._cursors |= {effect.key}
+                    self._cursors = self._cursors or set()
+                    self._cursors.add(effect.key)
             case EffectKind.UNPIN if effect.pin is PinReason.CURSOR:
-                self._cursors = self._cursors - {effect.key} if effect.key else EMPTY_SET
+                if self._cursors:
+                    self._cursors.difference_update([effect.key] if effect.key else self._cursors)
                 if not self._cursors:
                     self.pins -= {PinReason.CURSOR}
             case EffectKind.UNPIN if effect.pin is not None and not effect.key:
@@ -474,7 +488,8 @@ class SessionState(SessionStateBase):
                 self.has_reset_application_name = True
                 self.settings.clear()
                 self.proxy_settings = _NO_SETTINGS
-                self.pins = self._cursors = EMPTY_SET
+                self.pins = EMPTY_SET
+                self._cursors = None
                 self._drop_prepared(filter(None, list(self.prepared)))  # except the unnamed statement
                 self._get_dropped().is_all = True
 
@@ -486,6 +501,9 @@ class SessionState(SessionStateBase):
             self.settings.pop("role", None)
 
     def _drop_prepared(self, names: Iterable[bytes]) -> None:
+        names = set(names)
+        self.prepared_by_sql = self.prepared_by_sql - names or EMPTY_SET  # at once, because each change copies the set
+        self.stale = self.stale - names or EMPTY_SET
         for name in names:
             message = self.prepared.get(name)
             if message is not None and message[0] == m.PARSE:

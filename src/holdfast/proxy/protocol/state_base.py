@@ -122,7 +122,8 @@ class SessionStateBase:
         if self.prepared:
             self._save_previous(name)
             self.prepared.pop(name, None)
-            self.prepared_by_sql -= {name}
+            if name in self.prepared_by_sql:
+                self.prepared_by_sql -= {name}
             self._remove_shape(name)
 
     def _save_previous(self, name: bytes) -> None:

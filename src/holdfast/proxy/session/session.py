@@ -43,7 +43,7 @@ from holdfast.proxy.errors import (
     build_standby_state_error,
     make_fatal,
 )
-from holdfast.proxy.net.limits import HELD_BYTES_MAX, PENDING_RESPONSES_MAX
+from holdfast.proxy.net.limits import HELD_BYTES_MAX, PENDING_RESPONSES_MAX, TURN_MESSAGES_MIN, TURN_S
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import (
@@ -140,7 +140,7 @@ class Session:
     """An authenticated client's session, which outlives its server connections. It has slots, to keep it small."""
 
     __slots__ = (
-        *("_commit_tracking", "_move", "_phase_data", "_placement", "_preflight"),
+        *("_awaits_turn", "_commit_tracking", "_move", "_phase_data", "_placement", "_preflight"),
         *("_recovery", "_state_check", "_wait_started_s", "cancel_key", "client", "delivery"),
         *("endpoint", "exchange", "fast_path", "links", "login", "permits", "phase", "process_id"),
         *("provisional_login", "read_router", "rejection", "sequences", "timer"),
@@ -167,6 +167,7 @@ class Session:
         self.set_cancel_key(process_id, secret)
         self.phase = Phase.TRACKING
         self._phase_data: object = None
+        self._awaits_turn = False
         self.rejection: m.ErrorReport | None = None
         """The error with which to answer the next statement, whose wait has failed."""
         self.read_router: ReadRouter | None = None
@@ -279,7 +280,7 @@ class Session:
     @property
     def _is_reading(self) -> bool:
         has_failed = self._recovery is not None and self._recovery.has_failed
-        return self.phase in READING_PHASES and self.inspection is None and not has_failed
+        return self.phase in READING_PHASES and self.inspection is None and not (has_failed or self._awaits_turn)
 
     def is_unblocked(self) -> bool:
         """Return whether the session only forwards, and keeps no error or response from its client."""
@@ -719,6 +720,7 @@ class Session:
         """Pass each message through the stages, until one must wait. Those that continue are sent in one write."""
         buffer, frames = rewrite_messages(*self.exchange.parser.feed(data))
         outgoing: list[bytes] = []
+        until_s = time.monotonic() + TURN_S
         try:
             index = 0
             while index < len(frames):
@@ -734,6 +736,8 @@ class Session:
                     self.exchange.parser.push_back(buffer[end : frames[-1][2]])
                     self._carry_out(decision, request.message)
                     return
+                if TURN_MESSAGES_MIN <= index < len(frames) and time.monotonic() > until_s:
+                    self._end_turn()
                 if kind != m.COPY_DATA and end < frames[-1][2] and not self._is_reading:
                     self.exchange.parser.push_back(buffer[end : frames[-1][2]])
                     return
@@ -741,6 +745,16 @@ class Session:
                     index += self._send_repeats(buffer, frames, index, outgoing)
         finally:
             self._flush(outgoing)  # messages before a malformed one run, as on a direct connection
+
+    def _end_turn(self) -> None:
+        """Let the other sessions run first. A short message can be costly, for example if it executes a long text."""
+        if self._is_reading and not self._is_recovering and self.fast_path.socket is not None:
+            self._awaits_turn = True
+            asyncio.get_running_loop().call_soon(self._begin_turn)
+
+    def _begin_turn(self) -> None:
+        self._awaits_turn = False
+        self._resume()
 
     def _send_repeats(self, buffer: bytes, frames: list[Frame], index: int, outgoing: list[bytes]) -> int:
         """Add the result of `forward_repeats` to ``outgoing``, and return its number of frames."""
@@ -1366,7 +1380,7 @@ class Session:
         self._admission_control.detect_deadlock(data)
         if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
             self._identify_pipelined_request()
-        output = replies.feed(data)
+        output = replies.feed(data, self._unread_response if self.server and self.server.socket else None)
         if self.link.routed is None and (offset := self.sequences.find_lost_value(output)) is not None:
             self._deliver(output[:offset])
             self.terminate(VALUE_LOST_ERROR)
@@ -1408,6 +1422,12 @@ class Session:
             self.read_router.on_response()
         if self.server is not None and self.server.on_hold and self.endpoint.routing.is_switchover_pending():
             self.move.prepare()
+
+    def _unread_response(self, data: bytes) -> None:
+        assert self.server is not None
+        assert self.server.socket is not None
+        self.endpoint.databases.get(self.login.database).stats.sent_bytes -= len(data)  # it will be counted again
+        self.server.socket.unread(data)
 
     def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
         """Process the input that has waited for the response, or else describe new prepared statements."""
