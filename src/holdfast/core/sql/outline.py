@@ -48,7 +48,7 @@ _SEARCHED: Final = {
 }
 """Words that a text of unknown meaning may use anywhere, even in a constant, and the statement that each may be."""
 _OVERLAP_BYTES: Final = max(map(len, _SEARCHED))
-_UNKNOWN_STATEMENTS: Final = b',U&"unknown"'
+_UNKNOWN_STATEMENTS: Final = b';U&"unknown"'
 UNKNOWN_QUERY: Final = b"""select U&"unknown" UESCAPE '!' """
 """A query that may use any object."""
 _UNKNOWN_CODE: Final = b"set client_min_messages = unknown; " + UNKNOWN_QUERY

@@ -30,8 +30,6 @@ QUOTE_DEPTH_MAX: Final = 8
 """Limit for the analysis of code in string constants."""
 
 _CACHED_BYTES_MAX: Final = 4 * 1024 * 1024
-_BULK_BYTES_MIN: Final = 64 * 1024
-_DATA_COMMAND: Final = re.compile(rb"\s*+(?:select|insert|update|delete|merge|with)\s", re.IGNORECASE)
 _NUMBER: Final = re.compile(rb"(?<![\w$.\x80-\xff])\d++(?:\.\d++)?\b")
 
 
@@ -119,9 +117,6 @@ def split_statements(sql: bytes) -> tuple[Statement, ...]:
 
 def classify_controls(sql: bytes) -> list[TransactionControl]:
     """Return the effect of each statement on the transaction; only `TransactionControl.UNKNOWN` for an unknown text."""
-    is_bulk = len(sql) >= _BULK_BYTES_MIN and _DATA_COMMAND.match(sql)
-    if is_bulk and b";" not in sql.rstrip(b"; \t\r\n"):  # one statement in every syntax
-        return [TransactionControl.OTHER]
     return list(analyze(sql).controls)
 
 

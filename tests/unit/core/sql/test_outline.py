@@ -10,7 +10,7 @@ from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_s
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.core.sql.lexer import TokenKind, TransactionControl
 from holdfast.core.sql.outline import Outline, is_unknown_code
-from holdfast.core.sql.script import analyze
+from holdfast.core.sql.script import analyze, classify_controls
 
 ROWS = b",".join(b"(%d,'it''s row %d'::text,E'\\\\\\'',-1.5e3,NULL,now())" % (n, n) for n in range(3000))
 INSERT = b'INSERT INTO "Readings" (id, "a, b", temp) VALUES ' + ROWS
@@ -61,9 +61,11 @@ def test_bulk_insert_is_one_known_statement_with_its_fingerprint(piece_bytes: in
     assert len(result.rstrip()) < 5000
 
 
-@pytest.mark.parametrize("sql", [b"begin; " + INSERT + b"; commit", b";" * 100_000 + b"commit"], ids=["block", "late"])
+@pytest.mark.parametrize(
+    "sql", [b"begin; " + INSERT + b"; commit", INSERT + b"; commit", b";" * 100_000 + b"commit"], ids=range(3)
+)
 def test_script_of_data_statements_has_unknown_transaction_controls(sql: bytes) -> None:
-    assert analyze(outline(sql)).controls == (TransactionControl.UNKNOWN,)
+    assert classify_controls(outline(sql)) == [TransactionControl.UNKNOWN]
     assert not is_unknown_code(outline(sql))
 
 
