@@ -181,6 +181,19 @@ class PreparedStatementMap:
         (name,), _ = m.read_strings(message, 1, HEADER_BYTES)
         return name != _UNNAMED and name in self._definitions
 
+    def is_in_doubt(self, name: bytes, parse: bytes) -> bool:
+        """Return whether an earlier batch has changed a named statement, of which the server has confirmed ``parse``.
+
+        After an error, the server skips such a Parse or Close.
+        """
+        if not (name and self.may_have_stale_names and self.has_unconfirmed_changes):
+            return False
+        definition = self._definitions.get(name)
+        if definition is None:
+            return True
+        is_in_this_batch = self._pending_parses.get(self._get_shared_name(definition)) == name
+        return not is_in_this_batch and definition != _get_definition(name, parse)
+
     def prepare_again(
         self, name: bytes, definition: bytes, backend: BackendState
     ) -> tuple[bytes, list[_HiddenMessage]]:

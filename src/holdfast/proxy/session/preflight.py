@@ -159,6 +159,10 @@ class Preflight:
         state = self._exchange.state
         response_queue = self._exchange.queue
         shape = state.shapes.get(name, b"")
+        if names.is_in_doubt(name, state.prepared.get(name, b"")):
+            if response_queue.head is not None:
+                return []
+            names.reconcile(state.prepared)
         if names.is_ready(name, shape, backend_state, response_queue, state.settings_key):
             return None
         if any(
