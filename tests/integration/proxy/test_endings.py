@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.pgwire import messages as m
 from tests.support.proxy.cluster import until
 from tests.support.proxy.differential import SYNC, Response, ThreeNodeCluster, execute, parse, servers, trio
@@ -74,6 +75,16 @@ async def test_all_statements_before_terminate_are_executed_and_answered(trio: T
 
 async def test_client_that_has_ended_its_input_gets_a_late_response(trio: ThreeNodeCluster) -> None:
     await compare(trio, [m.query("select pg_sleep(1.5)"), m.query(INSERT)], b"")
+
+
+async def test_probe_does_not_divide_a_row_whose_end_is_withheld(
+    trio: ThreeNodeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ProxyTimeouts, "closed_client_grace_ms", 0)
+    monkeypatch.setattr(ProxyTimeouts, "closed_client_probe_interval_ms", 0)
+    for size_bytes in range(300_000, 310_000, 1000):
+        sql = f"select set_config('work_' || 'mem', '5MB', false), repeat('x', {size_bytes})"
+        await compare(trio, [m.query(sql)], b"")
 
 
 @pytest.mark.parametrize("seed", range(8))

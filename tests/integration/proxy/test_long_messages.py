@@ -55,6 +55,13 @@ SCRIPTS: dict[str, list[bytes | str]] = {
     "repeats and COPY": [parse("s", "select $1") + REPEATS[: len(execute("s", "1000")) * 4095] + COPY + SYNC, COUNT],
     "function call": [CALL],
     "long error": [f"select '{TEXT}'::int", "select 1"],
+    "long fatal error": ["set exit_on_error = on", f"select '{TEXT}'::int"],
+    "skipped Parse": [parse("", "oops") + parse("s", INSERT) + SYNC, execute("s") + SYNC, COUNT],
+    "skipped Close": [
+        parse("s", SELECT) + SYNC,
+        parse("", "oops") + m.close_statement(b"s") + SYNC,
+        execute("s", "a") + SYNC,
+    ],
     "long notices": [
         "do $$ begin raise notice '%', repeat('a', 300000); raise notice '%', repeat('b', 300000); end $$"
     ],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from holdfast.core.model.errors import ProtocolViolationError
@@ -32,6 +33,8 @@ _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))
 _RESULTS: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.FUNCTION_RESULT))
 _COMMIT_RESPONSES: Final = (m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.IDLE))
 _SENDER_PID_END: Final = HEADER_BYTES + 4
+_QUOTED_CHARACTERS_MAX: Final = 2000
+"""Limit for a fatal error's text in the proxy's own errors and log, which excludes the substitute of a stand-in."""
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _SYNC_REP_WAIT_ROUTINE: Final = "SyncRepWaitForLSN"
 """Routine that warns of an interrupted synchronous replication wait. The server then reports success anyway."""
@@ -355,8 +358,8 @@ class ResponseTracker:
         elif kind == m.ERROR:
             report = m.read_error_report(body)
             if report.is_fatal:
-                self.abandon_reason = f"{report.severity}: {report.text}"
-                self.fatal = report
+                self.fatal = replace(report, text=report.text[:_QUOTED_CHARACTERS_MAX])
+                self.abandon_reason = f"{report.severity}: {self.fatal.text}"
         elif _SYNC_REP_WAIT_ROUTINE.encode() in body and m.read_error_report(body).routine == _SYNC_REP_WAIT_ROUTINE:
             self.abandon_reason = "the wait for synchronous replication was interrupted"
             self.is_commit_unconfirmed = True

@@ -466,6 +466,9 @@ class Session:
             report = qualify_termination(self.exchange, self.links, report, unresolved)
             self.timer.fail(report.sqlstate)
         self.on_client_lost()
+        if report is not None and (original := self.exchange.replies.take_original(report.encode())) is not None:
+            self.client.write(report.encode(), original)
+            report = None
         self.client.close(None if is_truncated else report)  # the client would read it as the rest of a row
 
     @_outside_event
@@ -713,7 +716,8 @@ class Session:
     def probe_client(self) -> None:
         """Send a message that changes nothing, which the client's host rejects if the client has closed its socket."""
         encoding = self.reported_parameters.get("server_encoding")
-        if encoding is not None and not self.exchange.replies.inside_frame:
+        may_be_in_row = self.exchange.replies.inside_frame or self.delivery.reason is Withholding.STATE_CHECK
+        if encoding is not None and not may_be_in_row:
             self.client.write(m.parameter_status("server_encoding", encoding))
 
     def _process_messages(self, data: bytes) -> None:
