@@ -328,6 +328,14 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
         deadline=None, max_examples=600 if pooling == "session" else 2000, suppress_health_check=list(HealthCheck)
     )
     @given(sessions)
+    @example(
+        [
+            ("set_client_backpressure", (True,)),
+            *_round(m.query("select 1")),
+            *_round(m.SYNC_MESSAGE),
+            *_round(m.query("select 1")),
+        ]
+    )
     @example(_round(m.query("select 1")) + _round(_parse_and_execute(b"", b"select 1", b"", bytes(4))))
     @example(
         [

@@ -689,7 +689,9 @@ class Session:
         else:
             held_bytes = 0 if self._is_reading else self.exchange.parser.buffered_bytes
         is_server_full = self.server is not None and self.server.is_write_buffer_full
-        self.client.pause_reading(held_bytes > HELD_BYTES_MAX or is_server_full)
+        must_pause = held_bytes > HELD_BYTES_MAX or is_server_full
+        if must_pause or not self.links.is_client_backlogged:  # a pause lasts until the client reads its output
+            self.client.pause_reading(must_pause)
 
     def _free_long_requests(self) -> None:
         exchange = self.exchange
