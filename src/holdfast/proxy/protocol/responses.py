@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -178,15 +177,17 @@ class ResponseTracker:
                 has_failed = kind == m.ERROR
         return False
 
-    def feed(self, data: bytes, unread: Callable[[bytes], None] | None = None) -> bytes:
+    def feed(
+        self, data: bytes, unread: Callable[[bytes], None] | None = None, clock: Callable[[], float] = float
+    ) -> bytes:
         """Process server data and return the bytes to forward. Raises `ProtocolViolationError`.
 
-        After `TURN_S`, the remaining data is passed to ``unread``, if given, and counts as not received.
+        After `TURN_S` on ``clock``, the remaining data is passed to ``unread``, if given, and counts as not received.
         """
         if self.long_reports is not None:
             data = self.long_reports.feed(data)
         buffer, frames = self._decoder.feed(data)
-        until_s = time.monotonic() + TURN_S
+        until_s = clock() + TURN_S
         queue = self.queue
         names = self._names
         self.became_idle = False
@@ -196,7 +197,7 @@ class ResponseTracker:
         begin = 0
         end = 0
         for index, (kind, start, end) in enumerate(frames):
-            if unread and index >= TURN_MESSAGES_MIN and queue.head is not None and time.monotonic() > until_s:
+            if unread and index >= TURN_MESSAGES_MIN and clock() > until_s and queue.head is not None:
                 self._decoder = FrameDecoder(STREAMABLE)
                 unread(buffer[start:])
                 return out + buffer[begin:start]

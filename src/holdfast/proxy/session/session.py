@@ -1386,7 +1386,8 @@ class Session:
         self._admission_control.detect_deadlock(data)
         if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
             self._identify_pipelined_request()
-        output = replies.feed(data, self._unread_response if self.server and self.server.socket else None)
+        unread = self._unread_response if self.server and self.server.socket else None
+        output = replies.feed(data, unread, time.monotonic)
         if self.link.routed is None and (offset := self.sequences.find_lost_value(output)) is not None:
             self._deliver(output[:offset])
             self.terminate(VALUE_LOST_ERROR)
