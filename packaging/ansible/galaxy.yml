@@ -1,7 +1,7 @@
 ---
 namespace: holdfast
 name: cluster
-version: 0.3.0
+version: 0.4.0
 description: Install, extend and upgrade a Holdfast cluster from one file
 readme: README.md
 authors:

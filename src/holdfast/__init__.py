@@ -1,3 +1,3 @@
 """High availability for PostgreSQL. CONTRIBUTING.md describes the packages and their layers."""
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
