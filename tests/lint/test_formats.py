@@ -19,6 +19,8 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "ProxySettings.proxy.server_sockets": "The same.",
+    "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
+    "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 

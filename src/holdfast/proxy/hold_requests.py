@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 import structlog
 
 from holdfast.core.config.timeouts import DrainTimeouts, ProcedureTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import SHORT_WORK_MS
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.dcs.interface import Dcs, DcsEntry, DcsLease, KeyDeleted, KeyPut, WatchEvent, WatchResync
@@ -18,12 +19,39 @@ from holdfast.proxy.pool.active_holds import matches_session
 from holdfast.proxy.pool.server_connection import open_backends
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.session import Session
+from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
 _TIMEOUTS = ProcedureTimeouts()
+
+
+class _ReplaySelector:
+    """The choice of the transactions that a hold stops for a replay. A replay can fail, so most are awaited first."""
+
+    def __init__(self, request: HoldRequest) -> None:
+        self._request = request
+        self._pids = set(request.replay_pids or ())
+        self._started_ms = monotonic_ms()
+        self._next_attempt_ms = 0
+
+    async def stop_replayable(self, sessions: Iterable[Session]) -> None:
+        if self._request.replay_pids is None or monotonic_ms() < self._next_attempt_ms:
+            return
+        for session in filter(self._is_due, sessions):
+            session.move.awaits_replay = await session.move.can_replay()
+        self._next_attempt_ms = monotonic_ms() + DrainTimeouts().sample_interval_ms
+
+    def _is_due(self, session: Session) -> bool:
+        record = session.exchange.record
+        if session.server is None or record is None or session.move.awaits_replay:
+            return False
+        held_ms = monotonic_ms() - self._started_ms
+        if held_ms >= SHORT_WORK_MS and record.is_half_full():  # a few more statements would rule out the replay
+            return True
+        return session.server.process_id in self._pids or held_ms >= (self._request.report_after_ms or 0)
 
 
 class HoldExecutor:
@@ -58,6 +86,9 @@ class HoldExecutor:
         routing = self._endpoint.routing
         for key, request in list(self._holds.requests.items()):
             if request.epoch is not None and (routing.epoch > request.epoch or routing.is_switchover_pending()):
+                if request.replay_pids is not None and routing.epoch == request.epoch:
+                    for session in list(self._sessions):
+                        session.move.release_transaction()
                 self._release(key, "the primary is changing")
 
     async def close(self) -> None:
@@ -102,10 +133,11 @@ class HoldExecutor:
         loop = asyncio.get_running_loop()
         timer = loop.call_later(request.max_duration_ms / 1000, self._release, key, "it has expired")
         try:
-            blockers = await self._drain(key, request, request.report_after_ms or request.drain_timeout_ms)
+            replays = _ReplaySelector(request)
+            blockers = await self._drain(key, request, request.report_after_ms or request.drain_timeout_ms, replays)
             if blockers and request.report_after_ms:
                 await self._acknowledge(request, blockers)
-                blockers = await self._drain(key, request, request.drain_timeout_ms - request.report_after_ms)
+                blockers = await self._drain(key, request, request.drain_timeout_ms - request.report_after_ms, replays)
             if blockers:
                 self._release(key, "transactions are still open")
             await self._acknowledge(request, blockers)
@@ -118,18 +150,35 @@ class HoldExecutor:
             timer.cancel()
             self._holds.result_changes.pop(key, None)
 
+    async def _list_replayable(self, request: HoldRequest) -> tuple[int, ...]:
+        """Return `HoldAcknowledgement.replayable_pids`. A survey only asks, and stops no session."""
+        if request.replay_pids is None:
+            return ()
+        surveyed = set(request.replay_pids if request.surveyed_node is not None else ())
+        pids = []
+        for session in list(self._sessions):
+            server = session.server
+            if server is None or session.endpoint is not self._endpoint:
+                continue
+            if session.move.awaits_replay or (server.process_id in surveyed and await session.move.can_replay()):
+                pids.append(server.process_id)
+        return tuple(pids)
+
     async def _acknowledge(self, request: HoldRequest, blockers: list[str]) -> None:
         lease = DcsLease(request.lease_id, 0)  # so that the acknowledgement is deleted with the request
         backends = None if request.surveyed_node is None else self._survey(request.surveyed_node)
-        answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5]), backends).to_json()
+        answer = HoldAcknowledgement(
+            tuple(sorted(set(blockers))[:5]), backends, await self._list_replayable(request)
+        ).to_json()
         with suppress(DcsUnavailableError):
             await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
 
-    async def _drain(self, key: str, request: HoldRequest, timeout_ms: int) -> list[str]:
+    async def _drain(self, key: str, request: HoldRequest, timeout_ms: int, replays: _ReplaySelector) -> list[str]:
         """Wait for the open transactions, and describe those that remain."""
         wait = Wait.fixed(timeout_ms / 1000, poll_s=DrainTimeouts().hold_poll_s)
         sessions = [s for s in self._sessions if s.endpoint is self._endpoint and matches_session(request, s.login)]
         while True:
+            await replays.stop_replayable(sessions)
             sessions = [session for session in sessions if _is_unfinished(session, request)]
             orphans = [s for s in self._endpoint.orphans.list_servers() if request.database in (None, s.database)]
             if not (sessions or orphans) or wait.has_expired() or key not in self._holds.requests:
@@ -161,7 +210,7 @@ class HoldExecutor:
 
 def _is_unfinished(session: Session, request: HoldRequest) -> bool:
     if request.epoch is not None:  # the primary is about to stop
-        return not session.move.prepare()
+        return not (session.move.awaits_replay or session.move.prepare())
     if request.database is None:  # not a migration, which may change a result between its Describe and its Bind
         session.move.end_idle_batch()
     return session.has_open_transaction()

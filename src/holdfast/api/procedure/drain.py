@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import structlog
@@ -19,6 +19,7 @@ from holdfast.core.model.drain import (
     ClientBackend,
     DrainOptions,
     WorkTracker,
+    collect_replayable,
     describe_affected,
     describe_conflict,
 )
@@ -55,18 +56,23 @@ class DrainedServer:
     """Names the standbys in a recovery conflict, whose transactions a change of the primary would cancel."""
     list_replaying_standbys: Callable[[], Sequence[str]] = tuple
     """Names the standbys that have much WAL to replay, for which the clients would wait after such a change."""
+    may_replay: bool = False
+    """True for a switchover within the region, after which the proxies can replay transactions."""
 
     async def describe_sessions(self) -> list[str]:
         """Return a line for each session that a stop would end now. Raises `PostgresError`."""
         # A backend that starts or exits during the survey would be taken for a direct connection.
-        earlier = {backend.pid for backend in await self.list_backends()}
-        answers = await self.survey_proxies() if earlier else []
+        earlier = {backend.pid: backend for backend in await self.list_backends()}
+        idle_pids = [pid for pid, backend in earlier.items() if backend.is_slow and backend.is_idle_in_transaction]
+        answers = await self.survey_proxies(idle_pids) if earlier else []
         lines = describe_affected([b for b in await self.list_backends() if b.pid in earlier], answers)
         return [*(AWAITED_PREFIX + describe_conflict(node) for node in self.list_blocked_standbys()), *lines]
 
-    async def survey_proxies(self) -> list[HoldAcknowledgement | None]:
+    async def survey_proxies(self, replay_pids: Sequence[int] = ()) -> list[HoldAcknowledgement | None]:
         """Ask each proxy for its backends; None stands for a missing answer. No database matches, so none is held."""
         request = HoldRequest(0, "a survey of sessions", "", None, 0, _TIMEOUTS.survey_ms, surveyed_node=self.node)
+        if self.may_replay:
+            request = replace(request, replay_pids=tuple(replay_pids))
         try:
             async with publish_hold(self.dcs, self.keys, request, 2 * _TIMEOUTS.survey_ms) as survey:
                 wait = Wait.fixed(_TIMEOUTS.survey_ms / 1000)
@@ -102,6 +108,8 @@ class Drain:
         self._check = check
         self._has_waited = False
         self._delayed_standbys: set[str] = set()
+        self._replayable: set[tuple[int, str | None]] = set()
+        """The PIDs and start times of the long transactions that a proxy has found it can replay."""
         self._tracker = WorkTracker(self._timeout_ms)
         self._wait = Wait.fixed(options.wait_timeout_s, poll_s=_TIMEOUTS.wait_poll_s)
         self.lost_work: list[ClientBackend] = []
@@ -117,6 +125,7 @@ class Drain:
             if any(backend.is_in_batch and backend.is_slow for backend in work):
                 await self._server.survey_proxies()  # they end the batches that have only prepared statements
                 work = await self._list_work()
+            work = await self._omit_replayable(work)
             blocked = self._server.list_blocked_standbys()
             # The WAL that a report has held back is awaited too. Any other backlog may only grow.
             self._delayed_standbys.intersection_update(self._server.list_replaying_standbys())
@@ -126,6 +135,16 @@ class Drain:
                 break
         remaining = [*map(describe_conflict, blocked), *(b.describe() for b in work if self._tracker.is_long(b))]
         self._require_consent(remaining, f"within {self._wait.timeout_s:g} s")
+
+    async def _omit_replayable(self, work: list[ClientBackend]) -> list[ClientBackend]:
+        """Return the work that must be awaited. A replay can fail, so a transaction first has the time to end."""
+        awaited = [backend for backend in work if (backend.pid, backend.work_start) not in self._replayable]
+        idle_pids = [b.pid for b in awaited if b.is_idle_in_transaction and self._tracker.is_long(b)]
+        if not (idle_pids and self._server.may_replay):
+            return awaited
+        pids = collect_replayable(await self._server.survey_proxies(idle_pids))
+        self._replayable.update((backend.pid, backend.work_start) for backend in awaited if backend.pid in pids)
+        return [backend for backend in awaited if backend.pid not in pids]
 
     @contextlib.asynccontextmanager
     async def hold(self, reason: str, block_ms: int, epoch: int | None = None) -> AsyncIterator[None]:
@@ -140,6 +159,8 @@ class Drain:
         request = HoldRequest(
             0, reason, None, None, duration_ms, duration_ms, epoch=epoch, report_after_ms=report_after_ms
         )
+        if self._server.may_replay:
+            request = replace(request, replay_pids=tuple(pid for pid, _ in self._replayable))
         async with publish_hold(self._server.dcs, self._server.keys, request, lease_ms) as hold:
             await self.wait_until_idle(hold)
             if not (hold.is_valid or self._accepts_loss):
@@ -169,6 +190,9 @@ class Drain:
                 # A proxy that has not confirmed may have received the request late.
                 held_ms = self.held_ms - (0 if is_confirmed else _TIMEOUTS.sample_interval_ms)
                 running = await self._list_work()
+                replayable_pids = collect_replayable(answers)
+                replayed = [b for b in running if b.pid in replayable_pids]
+                running = [b for b in running if b.pid not in replayable_pids]
                 work = [b for b in running if self._tracker.delays_stop(b, held_ms)]
                 is_given_up = self._accepts_loss and all(map(self._tracker.is_long, work))
                 if is_last or (is_given_up if work else is_confirmed):
@@ -192,6 +216,7 @@ class Drain:
         self.notices = [*(f"terminating {line}" for line in lines), *(f"may interrupt {line}" for line in at_risk)]
         for notice in self.notices:
             log.warning("drain.work_given_up", session=notice)
+        self.notices += map(ClientBackend.describe_replay, replayed)
 
     async def _list_work(self) -> list[ClientBackend]:
         try:

@@ -84,6 +84,14 @@ class ClientBackend:
     def is_slow(self) -> bool:
         return self.work_start is not None and self.age_ms >= SHORT_WORK_MS
 
+    @property
+    def is_idle_in_transaction(self) -> bool:
+        return self.state == "idle in transaction"
+
+    def describe_replay(self) -> str:
+        reason = "its idle transaction has only read, and fails if the new primary gives other results"
+        return f"replaying {self.describe(reason)}"
+
     def describe(self, reason: str | None = None) -> str:
         """Return one line. The default reason is the session's work."""
         work = "a statement is running" if self.state == "active" else "a transaction is open"
@@ -106,12 +114,21 @@ def describe_conflict(standby: str) -> str:
     return f"the transactions on standby {standby}, which block its WAL replay"
 
 
+def collect_replayable(answers: Sequence[HoldAcknowledgement | None]) -> set[int]:
+    return {pid for answer in answers if answer is not None for pid in answer.replayable_pids}
+
+
 def describe_affected(backends: Sequence[ClientBackend], answers: Sequence[HoldAcknowledgement | None]) -> list[str]:
     """Describe the sessions that a stop would end. ``answers`` has None for a proxy that did not answer the survey."""
     known = [answer.backends for answer in answers if answer is not None and answer.backends is not None]
     pins = {pid: reasons for proxied in known for pid, reasons in proxied.items()}
     is_complete = len(known) == len(answers)
-    lines = [f"{AWAITED_PREFIX}{backend.describe()}" for backend in backends if backend.is_slow]
+    replayable = collect_replayable(answers)
+    slow = [backend for backend in backends if backend.is_slow]
+    lines = [f"{AWAITED_PREFIX}{backend.describe()}" for backend in slow if backend.pid not in replayable]
+    lines += [
+        f"is replayed unless it ends first: {backend.describe()}" for backend in slow if backend.pid in replayable
+    ]
     for backend in backends:
         if reasons := pins.get(backend.pid):
             reason = f"it cannot move ({'; '.join(reasons)})"

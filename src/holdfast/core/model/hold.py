@@ -31,6 +31,11 @@ class HoldRequest(JsonRecord):
     """The node whose backends the acknowledgement lists."""
     report_after_ms: int | None = None
     """Time after which a proxy that still has open transactions names them in a preliminary acknowledgement."""
+    replay_pids: tuple[int, ...] | None = None
+    """The backends whose transactions need not be awaited if they are idle, have only read, and can be replayed.
+
+    After ``report_after_ms``, that applies to all backends. With None, it applies to none.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,3 +46,5 @@ class HoldAcknowledgement(JsonRecord):
     """Some clients whose transactions remained open. In a final answer, they mean that the proxy holds no client."""
     backends: dict[int, tuple[str, ...]] | None = None
     """The PIDs of the proxy's backends on ``surveyed_node``, each with the reasons why its session cannot move."""
+    replayable_pids: tuple[int, ...] = ()
+    """The backends with such a transaction. During a hold, they get no further statement."""

@@ -40,6 +40,11 @@ class EffectChecker:
     def __init__(self) -> None:
         self._graphs: dict[tuple[str, int, str], _SharedGraph] = {}
 
+    def rate_known(self, server: ServerConnection, code: CodeSummary) -> Effect | None:
+        """Return the effect according to the objects that were recently read from that server, if they suffice."""
+        result = self._get_graph(server, 0).graph.rate(code)
+        return result if isinstance(result, Effect) else None
+
     async def rate(self, server: ServerConnection, code: CodeSummary, lost_at_s: float) -> Effect:
         """Return the effect of ``code`` according to a catalog that is newer than the Unix time ``lost_at_s``.
 

@@ -63,7 +63,7 @@ class Fact(Flag):
     MAY_AWAIT = auto()
     """The next primary is not known yet."""
     NEW_PRIMARY = auto()
-    """Another epoch has begun, so the first attempt can never commit."""
+    """Another epoch has begun, or the proxy has closed an idle transaction, so the first attempt can never commit."""
     CONTAINED = auto()
     """The catalog shows, or the operator declares, that the work does nothing that its repetition rules out."""
     COMMITS_READS = auto()

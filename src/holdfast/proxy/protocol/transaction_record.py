@@ -67,6 +67,9 @@ class TransactionRecord:
         self._memory.used_bytes += size_bytes
         return True
 
+    def is_half_full(self) -> bool:
+        return self._size_bytes > _RECORD_BYTES_MAX // 2
+
     def discard(self, reason: IneligibleReason) -> None:
         """Rule out a replay of the transaction. The first reason is kept."""
         if self.discard_reason is None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import time
 from dataclasses import dataclass, replace
+from typing import Final
 
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.outcome import TransactionOutcome
@@ -33,6 +35,10 @@ from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.server_links import ServerLinks
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.work_facts import describe_batch, describe_session, is_blamed, is_declared_safe
+
+_KEEPS_SNAPSHOT: Final = re.compile(rb"isolation\b(?! level read committed)|declare\b", re.IGNORECASE)
+RELEASED_FOR_SWITCHOVER: Final = "the primary is being switched over"
+"""The reason with which the proxy itself closes the connection of an idle transaction, to replay it."""
 
 
 @dataclass(slots=True)
@@ -175,6 +181,29 @@ def describe_loss(
     if not commit_unconfirmed:  # otherwise the batch has written, whatever its text
         interruption.facts |= describe_batch(exchange, links)
     return interruption
+
+
+def plan_idle_replay(exchange: Exchange, links: ServerLinks) -> ReplayPlan | None:
+    """Return the plan for an idle transaction that shows no write, if only the catalog could prevent its replay."""
+    queue = exchange.queue
+    server = links.server
+    is_idle = queue.is_between_statements and queue.status == m.IN_TRANSACTION and not links.is_client_backlogged
+    if server is None or not is_idle or queue.writes != Writes.NONE or not exchange.replies.is_between_messages:
+        return None
+    if list_fatal_pins(exchange, links) or not _is_synchronous(exchange, links, server):
+        return None
+    plan = _plan_replay(exchange, links, server, classify_connection_loss(queue))
+    return plan if isinstance(plan, ReplayPlan) and _needs_no_snapshot(exchange, server, plan) else None
+
+
+def _needs_no_snapshot(exchange: Exchange, server: ServerConnection, plan: ReplayPlan) -> bool:
+    """Return whether the transaction is known to be READ COMMITTED and without a cursor. A replay has new snapshots."""
+    if server.default_isolation != b"read committed" or exchange.requests.portals.keys() - {b""}:
+        return False
+    setting = exchange.state.settings.get("default_transaction_isolation", "committed")
+    texts = (*(step.request for step in plan.exchanges), *exchange.requests.texts.values())
+    is_suspended = any(response[0] == m.PORTAL_SUSPENDED for step in plan.exchanges for response in step.responses)
+    return "committed" in setting.lower() and not (is_suspended or any(map(_KEEPS_SNAPSHOT.search, texts)))
 
 
 def _may_have_crashed(exchange: Exchange, links: ServerLinks, running: RunningWork | None) -> bool:

@@ -6,17 +6,20 @@ The client must not notice the move, so an idle batch is ended and the sequence 
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from typing import Final, Protocol
 
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import build_hidden_sync
+from holdfast.proxy.protocol.effects import CodeSummary, Effect
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.interruption import RELEASED_FOR_SWITCHOVER, plan_idle_replay
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.permits import Permits, WorkEnd
 from holdfast.proxy.session.phase import Phase
@@ -24,6 +27,7 @@ from holdfast.proxy.session.sequence_values import SequenceValues
 from holdfast.proxy.session.sequences import has_sequence_call
 from holdfast.proxy.session.server_links import DetachReason, ServerLinks
 from holdfast.proxy.session.state_check import StateCheck
+from holdfast.system import schedule
 
 _FAILED_BATCH_ERROR: Final = m.error("57P01", "the server connection was closed after an error in this batch")
 
@@ -74,6 +78,41 @@ class PlannedMove:
         self._state_check = state_check
         self._grace_until_s: float | None = None
         self.closes_after_save = False
+        self.awaits_replay = False
+        """True if the hold also stops the open transaction, which `release_transaction` will hand to a replay."""
+
+    async def can_replay(self) -> bool:
+        """Return whether the session is idle in a transaction that has only read, and that would be replayed."""
+        await schedule.yield_now()  # the analysis of many records in one turn would stall the other sessions
+        plan = self._plan_replay()
+        server = self._links.server
+        if plan is None or server is None:
+            return False
+        effect = self._links.endpoint.replays.effects.rate_known(server, plan)
+        if effect is None:
+            effect = await self._read_effect(server, plan)
+        return effect is Effect.READS and self._plan_replay() == plan
+
+    def _plan_replay(self) -> CodeSummary | None:
+        self._session.track_messages()
+        is_idle = self._session.phase is Phase.TRACKING and self._state_check.inspection is None
+        plan = plan_idle_replay(self._exchange, self._links) if is_idle else None
+        return None if plan is None else plan.code
+
+    async def _read_effect(self, server: ServerConnection, code: CodeSummary) -> Effect:
+        """Read the catalog through another connection, so that the transaction is not touched."""
+        endpoint = self._links.endpoint
+        try:
+            with closing(await endpoint.replicas.connect(server.target, self._links.login.parameters)) as other:
+                return await endpoint.replays.effects.rate(other, code, 0)
+        except (ServerRefusedError, ServerUnavailableError):
+            return Effect.UNKNOWN
+
+    def release_transaction(self) -> None:
+        """Close the server connection, because the switchover has begun. The replay waits for its end."""
+        if self.awaits_replay and self._links.server is not None:
+            self.awaits_replay = False
+            self._links.server.abort(RELEASED_FOR_SWITCHOVER)
 
     def end_idle_batch(self) -> None:
         """Take the next step to end a batch that has only prepared, in which the server keeps a transaction open."""
@@ -190,4 +229,5 @@ class PlannedMove:
         return False
 
     def on_hold_released(self) -> None:
+        self.awaits_replay = False
         self._grace_until_s = None

@@ -30,7 +30,7 @@ from holdfast.proxy.session.commit_tracking import apply_synthesized
 from holdfast.proxy.session.decisions import Reject, Restart
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fatal_errors import find_fatal_error
-from holdfast.proxy.session.interruption import Interruption
+from holdfast.proxy.session.interruption import RELEASED_FOR_SWITCHOVER, Interruption
 from holdfast.proxy.session.permits import Permits
 from holdfast.proxy.session.restart import EMPTY_TRANSACTION, plan_retry
 from holdfast.proxy.session.server_links import ServerLinks
@@ -130,12 +130,16 @@ class LossRecovery:
                 self._session, self._exchange, self._links, interruption, self._await_primary, self._end_replay
             )
             self._session.rewind(m.IDLE, *self._exchange.state.get_previous_prepared())
-            if self._exchange.record is not None:
-                self._exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
+            if not (interruption.was_idle_in_transaction and interruption.shows_no_write):
+                self._rule_out_second_replay()
         else:
             if (reason := interruption.ineligible_reason) is not None:
                 self._count_replay(reason)
             self._report_outcome()
+
+    def _rule_out_second_replay(self) -> None:
+        if self._exchange.record is not None:
+            self._exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
 
     async def establish_facts(self) -> None:
         """Look up the outcome of the commit, or else find out whether the server is still running."""
@@ -168,11 +172,12 @@ class LossRecovery:
         interruption = self._interruption
         endpoint = self._links.endpoint
         interruption.facts &= ~Fact.MAY_AWAIT
-        if await self._is_server_running():
+        is_planned = interruption.reason == RELEASED_FOR_SWITCHOVER  # the switchover may also be aborted
+        if not is_planned and await self._is_server_running():
             return None
         lost_target = interruption.server.target
         lost_at_s = interruption.lost_at_s
-        while (server := await endpoint.acquire(self._links)).target.epoch == lost_target.epoch:
+        while (server := await endpoint.acquire(self._links)).target.epoch == lost_target.epoch and not is_planned:
             server.close()
             if server.connected_at_s > lost_at_s:  # an older, pooled connection may be about to fail as well
                 return None
@@ -264,6 +269,8 @@ class LossRecovery:
             self._report_outcome()
 
     def _undo_replay(self, replay: TransactionReplay, status: int, client_input: bytes) -> None:
+        if status != m.IDLE:
+            self._rule_out_second_replay()
         self._session.rewind(status, *replay.prepared_at_loss)
         self._exchange.parser.take()
         self._exchange.parser.append(client_input)

@@ -871,6 +871,8 @@ class Session:
         queue = self.exchange.queue
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
+        if self.move.awaits_replay:
+            return Wait(self._wait_released)
         if not queue.is_idle or self.move.passes_hold(request):
             return None
         return Wait(self._wait_released, releases_server=True)  # the command's own session may need the connection
