@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import signal
 from pathlib import Path
 
 import pytest
 
+from holdfast.cluster.membership import change_node
+from holdfast.core.model.cluster_state import NodeOperation
+from holdfast.core.model.errors import HoldfastError
 from holdfast.ha.repair_ladder import REPAIR_EVENT
 from holdfast.postgres.installation import Installation
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.test_external_changes import fetch, paused
 from tests.e2e.test_health import execute, get, wait_for_findings
+from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     connect,
     current_leader,
+    other_node,
     wait_for_events,
     wait_until_healthy,
 )
@@ -56,6 +64,57 @@ async def test_primary_without_its_shared_memory_is_replaced(cluster: LocalClust
     assert await wait_for_repair(cluster, primary, seen, "node.rejoined") == ["replace"]
     assert await current_leader(cluster) != primary
     assert await fetch(cluster.write_dsn, "UPDATE kept SET i = i + 1 RETURNING i") == 2
+
+
+async def test_reinit_that_fails_during_the_copy_leaves_the_standby_running(cluster: LocalCluster) -> None:
+    primary = await current_leader(cluster)
+    standby = other_node(cluster, primary)
+    unreadable = cluster.layout.data_dir(primary) / "pg_logical" / "unreadable"
+    async with await connect(cluster.superuser_dsn(standby, "postgres")) as reader:
+        unreadable.touch(0)
+        try:
+            with pytest.raises(HoldfastError, match=r"keeps its files: .*Permission denied"):
+                await change_node(cluster, NodeOperation.REINIT, standby, print)
+        finally:
+            unreadable.unlink()
+        await wait_until_healthy(cluster)
+        await reader.execute("SELECT 1")
+    assert "is in the quorum" in await change_node(cluster, NodeOperation.REINIT, standby, print)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("command", ["restart", "switchover"])
+async def test_primary_with_sessions_and_unlogged_rows_is_left_to_the_commands_that_the_alarm_names(
+    cluster: LocalCluster, installation: Installation, command: str
+) -> None:
+    if installation.major < 15:
+        pytest.skip("not applicable: a login needs no dynamic shared memory")
+    primary = await current_leader(cluster)
+    seen = len(await cluster.events())
+    async with await connect(cluster.superuser_dsn(primary, "app")) as session:
+        await session.execute(f"CREATE UNLOGGED TABLE {command}_rows AS SELECT 1".encode())
+        remove_shared_memory(session.info.backend_pid)
+        await wait_for_report(cluster, primary, lambda report: "could lose unlogged" in str(report.findings))
+        arguments = ("node", "restart", primary) if command == "restart" else ("switchover", "--force")
+        await asyncio.to_thread(holdfast, *arguments, "--dir", cluster.layout.root)
+    await wait_until_healthy(cluster)
+    assert (await current_leader(cluster) == primary) is (command == "restart")
+    dsn = cluster.superuser_dsn(await current_leader(cluster), "app")
+    assert await fetch(dsn, f"SELECT count(*) FROM {command}_rows; DROP TABLE {command}_rows") == (command == "restart")
+    assert not [e for e in (await cluster.events())[seen:] if e.kind == REPAIR_EVENT]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("process", ["walreceiver", "startup"])
+async def test_standby_with_a_stopped_process_is_restarted(cluster: LocalCluster, process: str) -> None:
+    primary = await current_leader(cluster)
+    # A second fault so soon after a restart would lead to a clone.
+    standby = [node for node in cluster.nodes if node != primary][process == "startup"]
+    query = f"SELECT pid FROM pg_stat_activity WHERE backend_type = '{process}'"
+    pid = await fetch(cluster.superuser_dsn(standby, "postgres"), query)
+    seen = len(await cluster.events())
+    os.kill(int(str(pid)), signal.SIGSTOP)
+    assert await wait_for_repair(cluster, standby, seen, "node.rejoined") == ["restart"]
 
 
 @pytest.mark.extended

@@ -60,7 +60,20 @@ SCRIPT_BY_RULE = {
         "at 1500 node reinit n3",
         "at 3000 defect n2 recovery files",
     ),
-    "repair-held": ("at 1000 report-paused-replay n2 for 20000", "at 1500 remove-needed-wal n2"),
+    "repair-held": ("at 1500 defect n2 held host for 20000",),
+    "repair-trial": ("at 1000 defect n1 senders host for 20000", "at 1500 break-stream n2"),
+    "repair-serving": ("at 1000 defect n1 unlogged host for 20000", "at 1500 defect n1 maintenance host for 19000"),
+    "repair-sessions": (
+        "at 500 defect n1 sessions host for 25000",
+        "at 500 defect n1 unlogged host for 25000",
+        "at 600 kill-agent n1 for 100",
+        "at 3000 defect n1 login host for 20000",
+    ),
+    "repair-restart": ("at 1000 defect n2 restart host for 40000", "at 1500 defect n2 login process"),
+    "repair-resources": ("at 1000 defect n2 space host for 20000", "at 1500 node reinit n2"),
+    "repair-staging": ("at 1000 defect n2 copy host for 30000", "at 1500 node reinit n2"),
+    "repair-repeat": ("at 1000 defect n2 copy-error host for 40000", "at 1500 defect n2 login host for 39000"),
+    "repair-cancel": ("at 1000 defect n2 install-error host for 30000", "at 1500 node reinit n2"),
     "repair-once": ("at 1500 defect n2 recovery host for 35000",),
 }
 """Faults on three nodes, for the rules that few seeds need."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
@@ -35,6 +34,8 @@ def join_alarms(result: SimulationResult) -> str:
     [
         ("n2 login process", ["restart n2"]),
         ("n2 login files", ["restart n2", "clone n2"]),
+        ("n2 receiver process for 9000", ["restart n2"]),
+        ("n2 receiver files for 9000", ["restart n2", "clone n2"]),
         ("n2 recovery files", ["clone n2"]),
         ("n2 wal files", ["clone n2"]),
         ("n1 login process", ["replace n1"]),
@@ -55,7 +56,7 @@ def test_each_step_is_taken_once_and_only_if_the_previous_has_not_helped(defect:
     [
         ("all wraparound", "database is not accepting commands"),
         ("all login", "could not open file"),
-        ("n2 password", "cannot log in to a working primary"),
+        ("n2 password", "working primary: could not connect to n1"),
         ("n2 settings", "could not load server certificate file"),
     ],
 )
@@ -93,17 +94,62 @@ def test_defects_during_other_faults_violate_no_invariant(seeds: range) -> None:
         assert run_simulation(generate_plan(FIRST_REPAIR_SEED + seed)).violation is None, seed
 
 
-@pytest.mark.parametrize("hook", ["list_unlogged_files", "list_slots_not_ready"])
-def test_one_failing_database_causes_no_failover_that_loses_data(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
-    monkeypatch.setattr(host, "FeatureHooks", partial(FeatureHooks, **hooks))
-    assert list_steps(simulate("at 1500 defect n1 database process for 25000")) == []
-
-
-@pytest.mark.parametrize("hook", ["list_unlogged_files", "list_slots_not_ready"])
-def test_failing_heartbeat_causes_no_failover_that_loses_data(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
-    monkeypatch.setattr(host, "FeatureHooks", partial(FeatureHooks, **hooks))
-    result = simulate("at 1500 defect n1 commit host for 25000")
+@pytest.mark.parametrize("defect", ["database", "maintenance", "commit"])
+@pytest.mark.parametrize("loss", ["unlogged", "slot"])
+def test_primary_that_serves_is_not_replaced_at_a_loss(defect: str, loss: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = [f"at 1500 defect n1 {defect} host for 25000"]
+    if loss == "slot":
+        hook = AsyncMock(return_value=["feed"])
+        monkeypatch.setattr(host, "FeatureHooks", partial(FeatureHooks, list_slots_not_ready=hook))
+    else:
+        script.append("at 1000 defect n1 unlogged host")
+    result = simulate(*script)
     assert (list_steps(result), result.failovers) == ([], 0)
-    assert "could lose unlogged tables or slots" in join_alarms(result)
+    assert "server_failing" in join_alarms(result)
+
+
+def test_primary_that_serves_nobody_is_replaced_in_spite_of_unlogged_rows() -> None:
+    result = simulate("at 1000 defect n1 unlogged host", "at 1500 defect n1 login process")
+    assert list_steps(result) == ["replace n1"]
+
+
+def count_events(result: SimulationResult, kind: str) -> int:
+    return sum(entry.message.startswith(kind) for entry in result.trace)
+
+
+@pytest.mark.parametrize("defect", ["n1 senders", "n2 slot", "n2 held"])
+def test_standby_that_is_kept_from_streaming_is_not_stopped(defect: str) -> None:
+    result = simulate(f"at 1000 defect {defect} host for 40000", "at 1500 break-stream n2")
+    assert (list_steps(result), count_events(result, "postgres.stopped")) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "copies", "stops"),
+    [("n2 space", 0, 0), ("n1 few-senders", 0, 0), ("n2 copy-error", 1, 0), ("n2 install-error", 1, 1)],
+)
+def test_failed_reinit_is_cancelled_and_the_standby_keeps_its_files(obstacle: str, copies: int, stops: int) -> None:
+    result = simulate(f"at 1000 defect {obstacle} host for 40000", "at 1500 node reinit n2")
+    kinds = "clone.staging", "postgres.stopped", "reinit.cancelled", "clone.done"
+    assert [count_events(result, kind) for kind in kinds] == [copies, stops, 1, 0]
+
+
+def test_reinit_continues_with_a_new_copy_after_a_failover() -> None:
+    result = simulate(
+        "at 700 policy durability=degrading",
+        "at 1000 defect n2 copy host for 8000",
+        "at 1500 node reinit n2",
+        "at 4000 kill-postgres n1",
+    )
+    kinds = "clone.staging", "reinit.cancelled", "clone.done"
+    assert [count_events(result, kind) for kind in kinds] == [2, 0, 1]
+
+
+def test_clone_that_lacks_space_begins_once_there_is_some() -> None:
+    result = simulate("at 1000 defect n2 space host for 40000", "at 1500 defect n2 login files")
+    assert [count_events(result, kind) for kind in ("clone.staging", "clone.done")] == [1, 1]
+    assert any("a copy of n1 needs" in str(entry) for entry in result.trace)
+
+
+def test_copy_is_abandoned_if_the_server_works_again() -> None:
+    result = simulate("at 1000 defect n2 copy host for 40000", "at 1500 defect n2 login host for 25000")
+    assert [count_events(result, kind) for kind in ("clone.staging", "clone.done")] == [1, 0]

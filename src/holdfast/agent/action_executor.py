@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import structlog
 
+from holdfast.agent.cloner import Cloner
 from holdfast.agent.coordinator import ActionHandlers, Coordinator
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.dependencies import LocalServer
@@ -38,7 +39,9 @@ from holdfast.core.model.server_view import Upstream
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha import actions as a
+from holdfast.ha.cloning import is_clone_wanted
 from holdfast.ha.observation import Observation
+from holdfast.ha.rules import find_clone_source
 from holdfast.ha.switchover import is_switching_away
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
@@ -90,6 +93,10 @@ class ActionExecutor(Coordinator):
         """The epoch of the last promotion request, and ``_start_count`` at that time."""
         self._is_remote_hold_pending = is_remote_hold_pending
         self._find_demotion_blocker = find_demotion_blocker
+        self.cloner = Cloner(server, self._report_progress)
+        self._is_staging = False
+        self._staged_source: tuple[int, str | None] | None = None
+        """The epoch and the upstream from which the cloner's copy is."""
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
@@ -105,6 +112,17 @@ class ActionExecutor(Coordinator):
         state = o.cluster_state if o.state_problem is None else None
         if self._in_doubt_swap is not None and state is not None and state.version >= self._in_doubt_swap[0].version:
             self._in_doubt_swap = None
+        is_usable = self._has_same_source() and is_clone_wanted(o)
+        if self.cloner.is_active and not (is_usable or self.rebuilding):
+            self.cloner.discard()
+
+    def _has_same_source(self) -> bool:
+        state = self._dcs_cache.cluster_state
+        return state is not None and self._staged_source == (state.epoch, state.upstream_node)
+
+    @property
+    def has_staged_clone(self) -> bool:
+        return self.cloner.is_staged and self._has_same_source()
 
     @property
     def busy(self) -> bool:
@@ -167,7 +185,9 @@ class ActionExecutor(Coordinator):
     async def _rewind(self, action: a.Rewind, rule: str, o: Observation) -> bool:
         source = self._find_upstream(action.source)
         wal_end = o.stopped_end_of_wal
-        if source is None or wal_end is None or not await self._ensure_captured(action, CaptureTrigger.REWIND, rule, o):
+        if source is None or wal_end is None or self.cloner.is_active:
+            return False
+        if not await self._ensure_captured(action, CaptureTrigger.REWIND, rule, o):
             return False
 
         async def work() -> None:
@@ -216,9 +236,39 @@ class ActionExecutor(Coordinator):
 
     async def _clone(self, action: a.Clone, rule: str, o: Observation) -> bool:
         source = self._find_upstream(action.source)
-        if source is None or not await self._ensure_captured(action, CaptureTrigger.CLONE, rule, o):
+        if source is None or (self.cloner.is_active and not self.cloner.is_staged):
+            return False
+        if not await self._ensure_captured(action, CaptureTrigger.CLONE, rule, o):
             return False
         return self._start_job(action, self._clone_from(source, rule), rebuilding=True)
+
+    async def _stage_clone(self, action: a.StageClone, rule: str, o: Observation) -> bool:
+        source = self._find_upstream(action.source)
+        state = o.cluster_state
+        # A failure that the HA loop has yet to collect must not be followed by another copy.
+        if source is None or state is None or self._is_staging or self.finished_jobs:
+            return False
+
+        def on_ended(task: asyncio.Task[None]) -> None:
+            self._is_staging = False
+            self.progress = None
+            self._on_job_done(a.StageClone, False, task)
+
+        self._is_staging = True
+        self._staged_source = state.epoch, state.upstream_node
+        record = partial(self._event_log.record, "clone.staging", state.epoch, rule, source=source.node)
+        self.cloner.stage(source, record, self._on_done).add_done_callback(on_ended)
+        return True
+
+    async def _cancel_reinit(self, action: a.CancelReinit, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None:
+            return False
+        return await self._swap_cluster_state(o, o.cluster_state.with_node_change(None), "reinit.cancelled", rule)
+
+    def find_source(self, o: Observation | None) -> Upstream | None:
+        """Return the server that a clone would copy now, if there is one."""
+        source = None if o is None or o.cluster_state is None else find_clone_source(o, o.cluster_state)
+        return None if source is None else self._find_upstream(source)
 
     async def _ensure_captured(self, action: a.Action, trigger: CaptureTrigger, rule: str, o: Observation) -> bool:
         """Return True if no capture is due; otherwise start one. The node can still join elections meanwhile."""
@@ -242,6 +292,8 @@ class ActionExecutor(Coordinator):
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None:
             return
+        if not self.cloner.is_staged:
+            await self.cloner.check(source)
         incarnation = self._id_generator.new_incarnation()
         previous = self._state_store.current
         epoch = previous.epoch if previous else 0
@@ -251,7 +303,7 @@ class ActionExecutor(Coordinator):
         await self._state_store.save(replace(state, replaced_incarnation=previous.incarnation if previous else None))
         self._event_log.record("clone.started", cluster_state.epoch, rule, source=source.node)
         try:
-            await self._server.clone(source, Member(self._node, incarnation), self._report_progress)
+            await self.cloner.clone(source, Member(self._node, incarnation))
         except HoldfastError:
             await self.restore_incarnation()
             raise
@@ -302,6 +354,7 @@ class ActionExecutor(Coordinator):
 
     def on_server_started(self) -> None:
         """Discard what was known about the stopped data directory."""
+        self.cloner.discard()  # a start removes the staged files
         self._observer.on_started()
         self._features.capture.reset()
         self._start_count += 1
@@ -598,6 +651,8 @@ class ActionExecutor(Coordinator):
         a.ReadEndOfWal: _read_end_of_wal,
         a.Rewind: _rewind,
         a.Clone: _clone,
+        a.StageClone: _stage_clone,
+        a.CancelReinit: _cancel_reinit,
         a.StopForSwitchover: _stop_for_switchover,
         a.RaiseAlarm: _raise_alarm,
     }

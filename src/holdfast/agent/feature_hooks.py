@@ -9,6 +9,7 @@ from pathlib import Path
 from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.drain import ClientBackend
 from holdfast.core.model.first_response import WriteRestriction
+from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.observation import Observation
@@ -52,8 +53,12 @@ class CaptureHooks:
         """End all work, because the agent stops."""
 
 
-async def _list_nothing(*arguments: str) -> list[str]:
+async def _list_nothing(*arguments: object) -> list[str]:
     return []
+
+
+async def _find_no_unlogged() -> UnloggedCheck:
+    return UnloggedCheck()
 
 
 async def _count_nothing() -> int:
@@ -77,9 +82,9 @@ class FeatureHooks:
     """The source of `ElectionParticipant.ready_slots`, which must be quick and raise nothing."""
     record_slot: Callable[[str], Awaitable[object]] = _list_nothing
     """Called before a consumer receives anything from the given logical slot. Raises `HoldfastError`."""
-    list_unlogged_tables: Callable[[], Awaitable[list[str]]] = _list_nothing
-    """Names the relations that a promotion would empty. Raises `PostgresError`."""
-    list_unlogged_files: Callable[[], Awaitable[list[str]]] = _list_nothing
+    check_unlogged: Callable[[], Awaitable[UnloggedCheck]] = _find_no_unlogged
+    """Examines the relations that a promotion would empty. Raises `PostgresError`."""
+    list_unlogged_files: Callable[[UnloggedCheck], Awaitable[list[str]]] = _list_nothing
     """Names the files of the stopped server that a promotion would empty. Raises `HoldfastError` and `OSError`."""
     list_backends: Callable[[], Awaitable[list[ClientBackend]]] | None = None
     """Lists the applications' sessions, and raises `PostgresError`. None if there is no real server to drain."""
@@ -89,6 +94,8 @@ class FeatureHooks:
     """Names the changed parameters that need a restart of the server."""
     is_draining: Callable[[], bool] = lambda: False
     """Tells whether the server is about to be restarted, and must get no new reads."""
+    lacks_libraries: Callable[[], bool] = lambda: False
+    """The source of `RepairEvidence.lacks_libraries`."""
     is_upgrading: Callable[[], bool] = lambda: False
     """The source of `Observation.is_upgrading`."""
     describe_upgrade: Callable[[], str | None] = lambda: None

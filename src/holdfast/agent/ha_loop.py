@@ -51,6 +51,7 @@ from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.ha import actions as a
+from holdfast.ha.cloning import STAGING_RULE, plan_staging
 from holdfast.ha.durability import may_grant_lease, needs_lease
 from holdfast.ha.election import CoordinationDecision, coordinate, switchover_timeout_ms
 from holdfast.ha.growth import MemberAnnouncement, build_announcement, predates_growth
@@ -73,7 +74,7 @@ from holdfast.system.waiting import Wait
 log = structlog.get_logger(__name__)
 
 
-_BACKGROUND_ACTIONS = (a.Initialize, a.ReadEndOfWal, a.Rewind, a.Clone, a.StopForSwitchover)
+_BACKGROUND_ACTIONS = (a.Initialize, a.ReadEndOfWal, a.Rewind, a.Clone, a.StageClone, a.StopForSwitchover)
 """Actions that run as background jobs; `ActionExecutor.finished_jobs` has their results."""
 _STABLE_PHASES = (EpochPhase.SERVING, EpochPhase.STANDBY)
 _LEADER_GOALS = (GoalState.LEAD, GoalState.LEASE_EXPIRED, GoalState.SWITCHOVER, GoalState.UPGRADE, GoalState.PAUSED)
@@ -140,6 +141,7 @@ class Agent:
             self.control.find_demotion_blocker,
         )
         self._executor.bootstrapping = bootstrap
+        self.control.check_clone = self._check_clone
         self._lease_keeper = LeaseKeeper(server, dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set)
         self._switchover_scheduler = SwitchoverScheduler(
             dcs, self._dcs_cache, keys, timeouts, self.control, event_log, self.serves_writes
@@ -162,6 +164,7 @@ class Agent:
             self.findings,
             lambda: self._last_observation,
             dependencies.features,
+            lambda: self._executor.find_source(self._last_observation),
         )
         self._reported_alarm: object = None
         self._directory_unverified = False  # the operator may have replaced it since its incarnation was compared
@@ -192,6 +195,7 @@ class Agent:
         """Run the HA loop until `stop`. Configuration and host errors are raised only before PostgreSQL first runs."""
         pacing.current_pacer.set(self.pacer)
         async with asyncio.TaskGroup() as group:
+            repairs = self._repairs.logins.run, self._repairs.run_trials
             tasks = (
                 self._dcs_cache.run,
                 self._peers.run,
@@ -203,9 +207,9 @@ class Agent:
                 self._hooks.run,
                 self._watchdog.run,
                 self._slot_manager.run,
-                self._repairs.logins.run,
+                *repairs,
             )
-            optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run, self._repairs.logins.run
+            optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run, *repairs
             helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
             helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
             try:
@@ -310,6 +314,7 @@ class Agent:
 
     async def _shut_down(self) -> None:
         await self._executor.cancel_job()
+        self._executor.cloner.discard()
         self.event_log.record("agent.stopped", self.epoch)
         lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
         watchdog_task = asyncio.create_task(self._watchdog.run())
@@ -330,6 +335,7 @@ class Agent:
             await self.event_log.flush()
             if not is_leaving:
                 await self._publisher.withdraw()
+            await self._executor.cloner.close()
             await self._server.close()
 
     async def _observe(self) -> Observation:
@@ -343,7 +349,7 @@ class Agent:
         if not is_upgrading and await self._reassign_incarnation_if_replaced():
             server = await self._poll_server()
         health = self._get_health()
-        evidence = await self._repairs.collect_evidence(server, health, self.build_report)
+        evidence = self._repairs.collect_evidence(server, health, self.build_report)
         poll = self._build_poll_result(server, health, evidence)
         if is_upgrading or self._features.is_upgrading():  # the cluster state may have either system identifier
             poll = replace(poll, is_upgrading=True, system_identifier=None, progress=self._features.describe_upgrade())
@@ -387,8 +393,6 @@ class Agent:
         if o.cluster_state is not None and o.cluster_state.region is not None:
             self._health_monitor.start_first_heartbeats()
         self._backoff.observe(o, decision)
-        if decision.goal_state is GoalState.REINIT:
-            await self._report_repairs(o)  # `node reinit` takes an alarm beside this goal for its own failure
         self._record_decision(decision, o)
         await self._repairs.report(o)
         self._update_pace(decision, o)
@@ -408,7 +412,8 @@ class Agent:
         self._executor.begin_iteration()
         if o.region is not None:  # the other region's slot must reserve WAL before a promotion starts a checkpoint
             await self._slot_manager.ensure(o)
-        return await self._execute_actions(decision.actions, decision.rule.id, o)
+        acted = await self._execute_actions(decision.actions, decision.rule.id, o)
+        return acted or await self._execute_actions(plan_staging(o), STAGING_RULE, o)
 
     async def _execute_coordination(self, coordination: CoordinationDecision, o: Observation) -> bool:
         """Act as a voter, and return whether anything changed."""
@@ -521,9 +526,13 @@ class Agent:
 
     def _record_failure(self, kind: type[a.Action], rule: str, error: errors.HoldfastError | OSError) -> None:
         self._repairs.on_action_failed(kind, error)
+        if kind in (a.Clone, a.StageClone):
+            self._observer.on_clone_failed(monotonic_ms())
         is_reported = self._backoff.is_reported(kind, str(error))
         cause = None if isinstance(error, errors.DcsUnavailableError) else str(error)  # etcd has an alarm of its own
-        delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
+        # After a copy beside the running server, the ladder or the operator decides on the next one.
+        has_copied = isinstance(error, errors.CopyFailedError) and kind is not a.StageClone
+        delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause, has_copied=has_copied)
         if not is_reported:
             self.event_log.record(
                 "action.failed", self.epoch, rule, action=kind.__name__, error=str(error), retry_in_ms=delay_ms
@@ -653,6 +662,7 @@ class Agent:
             addressed_nodes=self._dcs_cache.addressed_nodes,
             progress=self._executor.progress,
             remote=self.region.view,
+            has_staged_clone=self._executor.has_staged_clone,
         )
 
     def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
@@ -691,6 +701,11 @@ class Agent:
             return False
         self._lease_grant.grant(duration_ms)
         return True
+
+    async def _check_clone(self) -> None:
+        source = self._executor.find_source(self._last_observation)
+        if source is not None and not (self._executor.cloner.is_active or self._executor.rebuilding):
+            await self._executor.cloner.check(source)
 
     def _find_probe_target(self) -> NodeRecord | None:
         leader = find_leader_or_candidate(self._dcs_cache.cluster_state)

@@ -10,6 +10,7 @@ from holdfast.agent.dependencies import LocalServer
 from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha import repair_ladder
 from holdfast.ha.observation import Observation
@@ -47,7 +48,10 @@ class LoginMonitor:
         """PostgreSQL's message for each database whose logins have failed for ``hang_timeout_ms``."""
         self.working_databases: tuple[str, ...] = ()
         """The databases that fail on another node, and not here."""
-        self.accepts_other_logins = False
+        self.accepts_other_logins = True
+        """False if every database is known to fail."""
+        self.has_clients = True
+        """False if, in addition, no application has a session."""
         self.has_commit_error = False
         """Set by the caller while the heartbeat fails."""
         self.is_failover_lossless = False
@@ -74,12 +78,11 @@ class LoginMonitor:
 
     async def _test_databases(self, o: Observation) -> None:
         requested = [name for peer in repair_ladder.list_peer_repairs(o).values() for name in peer.failing_databases]
-        names = [*self._suspects, *requested]
-        if self._suspects:
-            names.append(DATABASE)  # it shows whether the whole server fails
+        names = [*self._suspects[:_MAX_SUSPECTS], *requested]
         is_round_due = monotonic_ms() >= self._next_round_ms
-        if names or is_round_due:
-            await self._list_databases()
+        is_listed = bool(names or is_round_due) and await self._list_databases()
+        if self._suspects and o.server.status is ServerStatus.PRIMARY:
+            names += self._list_unsuspected()[:1]  # it shows whether the whole server fails
         if is_round_due and len(self._suspects) < _MAX_SUSPECTS:
             # The margin keeps a round from missing its tick on an idle cluster.
             interval_ms = self._timeouts.idle_check_interval_ms - self._timeouts.loop_interval_ms
@@ -88,8 +91,17 @@ class LoginMonitor:
             names.append(self._databases[self._rounds % len(self._databases)])
         working = [name for name in dict.fromkeys(names) if name in self._databases and await self._test(name, o)]
         self.working_databases = tuple(name for name in working if name in requested)
-        self.accepts_other_logins = DATABASE in working
+        self.accepts_other_logins = not is_listed or bool(self._list_unsuspected())
+        self.has_clients = self.accepts_other_logins or await self._may_have_clients()
         self.is_failover_lossless = (bool(self._suspects) or self.has_commit_error) and await self._check_failover(o)
+
+    def _list_unsuspected(self) -> list[str]:
+        return [name for name in self._databases if name not in self._suspects]
+
+    async def _may_have_clients(self) -> bool:
+        with contextlib.suppress(PostgresError):
+            return self._features.list_backends is not None and bool(await self._features.list_backends())
+        return True
 
     async def _check_failover(self, o: Observation) -> bool:
         if o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY:
@@ -97,20 +109,24 @@ class LoginMonitor:
         candidates = [name for name in o.cluster_state.data_nodes if name != o.node and o.policy.is_promotable(name)]
         try:
             # The files are read because the catalog of a damaged database cannot be.
-            losses = list(await self._features.list_unlogged_files())
+            losses = list(await self._features.list_unlogged_files(UnloggedCheck()))
             for name in candidates:
                 losses += await self._features.list_slots_not_ready(name)
         except (HoldfastError, OSError):
             return False
         return not losses
 
-    async def _list_databases(self) -> None:
-        with contextlib.suppress(PostgresError):
+    async def _list_databases(self) -> bool:
+        """Update the list, and return whether that has succeeded."""
+        try:
             self._databases = await self._server.list_databases() or [DATABASE]
+        except PostgresError:
+            return False
         for name in set(self._suspects).difference(self._databases):
             self._suspects.remove(name)
             self._crashes_ms.pop(name, None)
             self._forget_failure(name)
+        return True
 
     async def _test(self, database: str, o: Observation) -> bool:
         """Try one login, record its outcome, and return whether it has succeeded."""

@@ -86,7 +86,8 @@ def _install_data_checks(node: NodeAssembly) -> None:
     slots = SlotLister(node.instance)
     hooks.list_logical_slots = slots.list_names
     hooks.list_slots_not_ready = slots.list_not_ready
-    hooks.list_unlogged_tables = durability.list_unlogged_tables
+    durability.is_disposable = lambda name: agent.policy.is_disposable(name)
+    hooks.check_unlogged = durability.check_unlogged
     hooks.list_unlogged_files = durability.list_unlogged_files
     hooks.list_backends = lambda: list_client_backends(node.instance.get_session("work").fetch)
 
@@ -117,6 +118,7 @@ def _install_health_checks(node: NodeAssembly, read_settings: Callable[[], NodeS
     local = LocalServerRehearsals(node.instance, node.configuration, node.token)
     rehearsals = RehearsalService(agent, agent.settings, read_settings, agent.dcs, node.token, local)
     node.hooks.report_extenders.append(rehearsals.extend_report)
+    node.hooks.lacks_libraries = lambda: bool(local.needed_libraries)
     node.services += [rehearsals.run, HealthChecker(agent.settings, agent, agent.dcs, node.server.sample_health).run]
     node.routes.append(build_profile_route(local))
 

@@ -77,6 +77,7 @@ class PollResult:
     policy_problem: ClusterStateProblem | None = None
     repair_evidence: RepairEvidence = field(default_factory=RepairEvidence)
     is_upgrading: bool = False
+    has_staged_clone: bool = False
 
 
 @dataclass(slots=True)
@@ -111,6 +112,7 @@ class Observer:
     _newest_state_version: ClusterStateVersion = (0, 0)
     _membership: Membership | None = None
     _retiring_since_ms: int | None = None
+    _reinit_failed_ms: int | None = None
     _phase: tuple[int, EpochPhase, str | None] | None = None
     _phase_since_ms: int = 0
     _progress_ms: int = 0
@@ -143,6 +145,9 @@ class Observer:
         self.local_wal_end = None
         self._lacks_stream = False
         self.ladder.on_cloned()
+
+    def on_clone_failed(self, now_ms: int) -> None:
+        self._reinit_failed_ms = now_ms
 
     @property
     def has_resumed_streaming(self) -> bool:
@@ -210,20 +215,15 @@ class Observer:
             membership=self._membership or (saved.membership if saved else None),
             addressed_nodes=poll.addressed_nodes,
             retiring_since_ms=self._retiring_since_ms,
+            reinit_failed_ms=self._reinit_failed_ms,
+            has_staged_clone=poll.has_staged_clone,
             upstream=upstream,
             has_streamed_wal=poll.server.streaming and poll.server.position != self._stream_start[1],
             remote=poll.remote,
             is_upgrading=poll.is_upgrading,
         )
         o = self._add_onset_times(self.wal_verifier.observe(o))
-        probe_age_ms = poll.now_ms - max(poll.probe.responded_ms or 0, poll.probe.omitted_ms)
-        probe_limit_ms = o.timeouts.probe_interval_ms + o.timeouts.hang_timeout_ms
-        evidence = replace(
-            poll.repair_evidence,
-            reaches_primary=probe_age_ms < probe_limit_ms and not poll.probe.is_rejected,
-            lacks_stream=self._lacks_stream,
-        )
-        return self.ladder.observe(o, evidence)
+        return self.ladder.observe(o, replace(poll.repair_evidence, lacks_stream=self._lacks_stream))
 
     def _validate_cluster_state(self, poll: PollResult) -> ClusterStateProblem | None:
         problem = _check_cluster_state(poll, self._newest_state_version)
@@ -242,6 +242,8 @@ class Observer:
         state = poll.cluster_state
         is_retiring = state is not None and (self.node not in state.voters or state.is_retiring(member))
         self._retiring_since_ms = (self._retiring_since_ms or poll.now_ms) if is_retiring else None
+        if not is_retiring or self._phase_since_ms == poll.now_ms:
+            self._reinit_failed_ms = None
 
     def _track_upgrade(self, poll: PollResult) -> None:
         if self._is_upgrading and not poll.is_upgrading:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -34,7 +35,7 @@ from holdfast.core.model.errors import (
     StoredStateError,
 )
 from holdfast.core.model.event import HlcTimestamp
-from holdfast.core.model.inventory import format_names
+from holdfast.core.model.inventory import UnloggedCheck, format_names
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery
 from holdfast.core.model.ramp import RampAction, RampRequest
@@ -60,6 +61,7 @@ from holdfast.ha.switchover import (
     select_rehearsed_target,
     select_switchover_target,
 )
+from holdfast.postgres.inventory import INVENTORY_TIMEOUT_S
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.waiting import Wait
@@ -73,6 +75,11 @@ CONCURRENT_CHANGE_MESSAGE = "the cluster state changed during the request: check
 
 MAX_POLICY_ATTEMPTS = 10
 """Attempts to update the policy when concurrent updates conflict."""
+
+_HOLD_ATTEMPTS = 3
+"""A hold can stop an application between the insertion and the deletion of an unlogged row, such as a lock."""
+_UNLOGGED_SAMPLES = 10
+_UNLOGGED_SAMPLE_INTERVAL_S = 0.1
 
 CURRENT_REQUESTER: ContextVar[Requester | None] = ContextVar("requester", default=None)
 """The sender of the HTTP request that is being executed."""
@@ -112,6 +119,8 @@ class ClusterControl:
         self._last_observation = last_observation
         self._build_report = build_report
         self._features = features
+        self.check_clone: Callable[[], Awaitable[None]] | None = None
+        """Raises `HoldfastError` if a clone of this node's upstream cannot succeed now."""
         self._consent = SwitchoverConsent()
         """The consent for the last switchover. It is not stored, so a restarted agent accepts no loss."""
 
@@ -181,7 +190,7 @@ class ClusterControl:
         is_restart = target == o.node and region is None
         state = o.cluster_state
         try:
-            if not is_restart and (refusal := await self._check_unlogged(force=force)):
+            if not is_restart and (refusal := await self._predict_unlogged_loss(force=force)):
                 raise HoldfastError(refusal)
             draining = self.create_drain(o, drain, changes_primary=target != o.node)
             if draining is not None:
@@ -190,29 +199,36 @@ class ClusterControl:
             if draining is not None:  # a checkpoint can take minutes
                 await draining.wait_for_long_work()
                 state = self._require_same_primary(o)
-            if not is_restart and (refusal := await self._check_unlogged(force=force)):  # one may have been created
-                raise HoldfastError(refusal)
+            unlogged = None if is_restart or force else await self._check_unlogged()  # one may have been created
             if not is_restart and region is None:  # before the target is checked, so that the check covers them all
                 accepted_slots = None if lose_slots else await self._list_slots()
             latest = self._last_observation() or o
             confirmed_target, message = await self._select_target(latest, target, select_target, lose_slots=lose_slots)
             if confirmed_target is None:
                 raise HoldfastError(message)
-            async with AsyncExitStack() as stack:
-                if draining is not None:
-                    hold = draining.hold("a switchover", DrainTimeouts().switchover_ms, state.epoch)
-                    await stack.enter_async_context(hold)
-                    state = self._require_same_primary(o)  # the quorum may have changed
-                    confirmed_target, refusal = select_target(self._last_observation() or o, target)
-                    if confirmed_target is None:
-                        raise HoldfastError(refusal)
-                    message = "\n".join((message, *draining.notices))
-                consent = SwitchoverConsent(accepted_slots, force)
-                await self._start_switchover(state, target, region, consent, draining, upgrade_to)
+            for attempt in range(1, _HOLD_ATTEMPTS + 1):
+                async with AsyncExitStack() as stack:
+                    if draining is not None:
+                        hold = draining.hold("a switchover", DrainTimeouts().switchover_ms, state.epoch)
+                        await stack.enter_async_context(hold)
+                        state = self._require_same_primary(o)  # the quorum may have changed
+                        confirmed_target, refusal = select_target(self._last_observation() or o, target)
+                        if confirmed_target is None:
+                            raise HoldfastError(refusal)
+                    if unlogged is not None and unlogged.horizon_xid is not None:
+                        unlogged = await self._check_unlogged(DrainTimeouts().held_check_ms)
+                    if unlogged is None or not unlogged.with_contents:
+                        consent = SwitchoverConsent(accepted_slots, unlogged)
+                        await self._start_switchover(state, target, region, consent, draining, upgrade_to)
+                        break
+                if attempt == _HOLD_ATTEMPTS:
+                    raise HoldfastError(_describe_unlogged_refusal(unlogged.with_contents))
+                await schedule.delay(attempt * _UNLOGGED_SAMPLE_INTERVAL_S)
         except DrainError as error:
             return False, str(error)
         except HoldfastError as error:  # a check also fails if a concurrent switchover stops the server
             return False, str(error) if self._dcs_cache.cluster_state == state else CONCURRENT_CHANGE_MESSAGE
+        message = "\n".join((message, *(draining.notices if draining is not None else ())))
         return True, f"switching over to {target if region is None else region.peer}: {message}"
 
     async def _start_switchover(
@@ -282,7 +298,15 @@ class ClusterControl:
 
         if self._features.list_backends is None:
             return None
-        return DrainedServer(o.node, self._dcs, self._keys, self._features.list_backends, list_blocked, list_replaying)
+        return DrainedServer(
+            o.node,
+            self._dcs,
+            self._keys,
+            self._features.list_backends,
+            list_blocked,
+            list_replaying,
+            may_replay=changes_primary,
+        )
 
     def _require_same_primary(self, o: Observation) -> ClusterState:
         """Return the cluster state. Raise `HoldfastError` if the roles have begun to change since ``o``."""
@@ -336,25 +360,33 @@ class ClusterControl:
         except (HoldfastError, OSError) as error:
             raise HoldfastError(f"could not check the logical slots: {error}. Try again") from error
 
-    async def _check_unlogged(self, *, force: bool) -> str | None:
-        """Return the refusal of a switchover that would, or might, empty an unlogged relation."""
+    async def _check_unlogged(self, timeout_ms: int = 1000 * INVENTORY_TIMEOUT_S) -> UnloggedCheck:
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await self._features.check_unlogged()
+        except (PostgresError, TimeoutError) as error:
+            cause = str(error) or f"they could not be read within {timeout_ms / 1000:g} s"
+            message = f"the switchover might empty unlogged tables: {cause}. Try again, or use --force"
+            raise HoldfastError(message) from error
+
+    async def _predict_unlogged_loss(self, *, force: bool) -> str | None:
+        """Return a refusal, before any client is held, unless each unlogged relation is empty at some moment."""
         if force:
             return None
         try:
-            names = await self._features.list_unlogged_tables()
-        except PostgresError as error:
-            return f"the switchover might empty unlogged tables: {error}. Try again, or use --force"
-        if not names:
-            return None
-        return (
-            f"the switchover would empty unlogged tables or sequences: {format_names(names)}. "
-            "Run ALTER TABLE ... SET LOGGED, or run the switchover with --force to lose their contents"
-        )
+            names = set((await self._check_unlogged()).with_contents)
+            for _ in range(_UNLOGGED_SAMPLES):
+                if names:
+                    await schedule.delay(_UNLOGGED_SAMPLE_INTERVAL_S)
+                    names.intersection_update((await self._check_unlogged()).with_contents)
+        except HoldfastError as error:
+            return str(error)
+        return _describe_unlogged_refusal(sorted(names)) if names else None
 
     async def describe_unlogged_loss(self) -> str | None:
         """Describe the unlogged relations that a change of the primary would, or might, empty."""
         try:
-            names = await self._features.list_unlogged_tables()
+            names = (await self._features.check_unlogged()).names
         except PostgresError as error:
             return f"any unlogged tables, which could not be listed: {error}"
         return f"unlogged tables or sequences {format_names(names)}" if names else None
@@ -372,6 +404,9 @@ class ClusterControl:
 
     async def _prepare_stop(self, epoch: int) -> None:
         """Shorten the outage: write dirty buffers, and announce the switchover so that proxies close idle sessions."""
+        health = self._build_report().health
+        if health is not None and health.login_error is not None:
+            return  # a checkpoint needs a login, and the stop may be the way to cure that
         await self._server.checkpoint()
         await self._dcs.put(self._keys.announced_switchover, str(epoch).encode())
         await schedule.delay(self._timeouts.switchover_notice_ms / 1000)
@@ -393,7 +428,7 @@ class ClusterControl:
         target, message = await self._select_target(o, to, self._select_rehearsed_target, lose_slots=lose_slots)
         if o is None or target is None:
             return False, message
-        if refusal := await self._check_unlogged(force=force):
+        if refusal := await self._predict_unlogged_loss(force=force):
             return False, refusal
         sessions = await self.describe_sessions(changes_primary=True)
         return True, "\n".join((message, *describe_switchover_steps(o, target, drain), *sessions))
@@ -407,7 +442,7 @@ class ClusterControl:
             return False, state.no_primary_reason
         if plan.target is not None and plan.target not in state.data_nodes:
             return False, f"there is no node {plan.target}; the nodes are {', '.join(state.data_nodes)}"
-        if self.is_leader() and (refusal := await self._check_unlogged(force=plan.force)):
+        if self.is_leader() and (refusal := await self._predict_unlogged_loss(force=plan.force)):
             return False, refusal
         timestamp = self._event_log.take_timestamp()
         try:
@@ -432,9 +467,19 @@ class ClusterControl:
         return True, "scheduled switchover cancelled"
 
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
-        """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this."""
+        """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this.
+
+        A standby answers the dry run of its own reinitialization, because only it can check its space and its source.
+        """
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
         o = self._last_observation()
+        is_standby = o is not None and o.cluster_state is not None and o.cluster_state.upstream_node != o.node
+        if o and is_standby and self.check_clone and body == {"operation": "reinit", "node": o.node, "dry_run": True}:
+            try:
+                await self.check_clone()
+            except HoldfastError as error:
+                return False, str(error)
+            return True, f"{o.node} has the space and the connections for a copy"
         count_free = self._server.count_free_replication
         return await request_node_change(body, o, self._dcs, self._dcs_cache, self._keys, record, count_free)
 
@@ -521,7 +566,7 @@ class ClusterControl:
             return False, str(error)
         if slots and not request.lose_slots:
             return False, f"{region_requests.describe_slot_loss(slots)}. Drop them, or use --lose-slots to lose them"
-        if refusal := await self._check_unlogged(force=request.force):
+        if refusal := await self._predict_unlogged_loss(force=request.force):
             return False, refusal
         if request.dry_run:
             steps = region_requests.describe_switchover_steps(o, o.region.peer, request.drain)
@@ -547,10 +592,10 @@ class ClusterControl:
         return f"logical slots are not known to be ready on the target ({format_names(sorted(names))})"
 
     async def _find_unlogged_loss(self) -> str | None:
-        if self._consent.loses_unlogged:
+        if self._consent.unlogged is None:
             return None
         try:
-            paths = await self._features.list_unlogged_files()
+            paths = await self._features.list_unlogged_files(self._consent.unlogged)
         except (HoldfastError, OSError) as error:
             return f"could not check for unlogged tables: {error}"
         return f"unlogged tables or sequences would be emptied ({format_names(paths)})" if paths else None
@@ -697,6 +742,14 @@ class ClusterControl:
         if decision is QuarantineDecision.RELEASE:
             return True, f"{key} is released: clients can run it again"
         return True, f"{key} is kept in quarantine until `holdfast traffic quarantine release {key}`"
+
+
+def _describe_unlogged_refusal(names: Sequence[str]) -> str:
+    return (
+        f"the switchover would empty unlogged tables or sequences that have contents: {format_names(names)}. "
+        "Empty and VACUUM them, run ALTER TABLE ... SET LOGGED, or name them in the policy's "
+        "disposable_unlogged_tables. With --force, the contents of all unlogged tables are lost"
+    )
 
 
 def _select_values(values: Any, changes: Any) -> Any:

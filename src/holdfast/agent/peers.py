@@ -233,7 +233,6 @@ class PrimaryProbe:
                     reason = self._sql_probe.unwritable_reason
                     since_ms = None if reason is None else self.result.unwritable_since_ms or now_ms
                     self.result = replace(self.result, unwritable_reason=reason, unwritable_since_ms=since_ms)
-                    self.result = replace(self.result, is_rejected=self._sql_probe.is_rejected)
         except ConnectionRefusedError:
             self.result = replace(self.result, refused_ms=monotonic_ms())
         except (TimeoutError, OSError):

@@ -82,8 +82,6 @@ class SessionProbe(Protocol):
 
     unwritable_reason: str | None
     """The reason why the server cannot commit, as of the last new connection; None if none is known."""
-    is_rejected: bool
-    """True if the last login has failed."""
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
         """Return whether a new connection works. Raises OSError if the port refuses it or is unreachable."""
@@ -228,7 +226,6 @@ class SqlProbe:
         self._lock_wait_query = _LOGIN_WAITS_FOR_LOCK.format(database=0).encode()
         self._login_blocked = False
         self.unwritable_reason: str | None = None
-        self.is_rejected = False
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
         """Try a login, and keep the connection if there is no persistent one yet.
@@ -322,7 +319,6 @@ class SqlProbe:
         connection: psycopg.AsyncConnection[tuple[object, ...]] | None = None
         try:
             connection = await self._log_in(record)
-            self.is_rejected = False
             self.unwritable_reason = await _find_unwritable_reason(connection)
             if self._kept_connection is None:
                 with contextlib.suppress(psycopg.ProgrammingError):  # fill the catalog caches while no lock is held
@@ -333,7 +329,6 @@ class SqlProbe:
                 self._kept_connection = (record, connection)
                 connection = None
         except psycopg.Error as error:
-            self.is_rejected = True
             # libpq gives no SQLSTATE for a failed login. All messages of 57P03 (cannot_connect_now) begin like this.
             is_closed = "the database system is" in str(error)
             self.unwritable_reason = "accepts no sessions" if is_closed else None

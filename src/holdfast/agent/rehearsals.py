@@ -50,10 +50,14 @@ class LocalServerRehearsals:
         self._configuration = configuration
         self._token = token
         self._missing_libraries: set[str] = set()
-        self._needed_libraries: list[str] = []
+        self.needed_libraries: list[str] = []
+        """The libraries that the upstream has and this standby lacks, and that implement a function."""
 
     def plan(self, o: Observation, upstream: NodeRecord | None, read_settings: _SettingsReader) -> Iterator[Rehearsal]:
         """List the rehearsals. ``upstream`` is the primary or the relay."""
+        if o.server.status is ServerStatus.PRIMARY:
+            self._missing_libraries = set()
+            self.needed_libraries = []
         if o.server.status not in _RUNNING:
             return
         yield Rehearsal(
@@ -74,7 +78,15 @@ class LocalServerRehearsals:
             f"Copy the file from {name}, for example with `scp -p`. The agent needs no reload.",
             lambda is_thorough: self.inspector.check_passwords(),
         )
-        if o.policy.is_promotable(o.node) and o.cluster_state is not None:
+        if not o.policy.is_promotable(o.node):
+            yield Rehearsal(
+                RehearsalKind.AGREEMENT,
+                name,
+                f"queries that work on {name} would fail on this node, which therefore gets no reads",
+                f"Install the package that has the file on {name}.",
+                partial(self._compare, upstream.api_url, is_promotable=False),
+            )
+        elif o.cluster_state is not None:
             standbys = [node for node in o.cluster_state.data_nodes if node != o.node]
             yield Rehearsal(
                 RehearsalKind.AGREEMENT,
@@ -101,7 +113,7 @@ class LocalServerRehearsals:
         else:
             await self._configuration.reconfigure(settings, dry_run=True)
 
-    async def _compare(self, api_url: str, is_thorough: bool) -> None:
+    async def _compare(self, api_url: str, is_thorough: bool, *, is_promotable: bool = True) -> None:
         headers = self._token.headers
         try:
             async with (
@@ -115,11 +127,11 @@ class LocalServerRehearsals:
         if own.config_version != primary.config_version:
             return  # a change is being applied; a node that cannot apply it reports config_rejected
         missing = set(primary.libraries).difference(own.libraries)
-        if missing != self._missing_libraries or is_thorough or self._needed_libraries:
-            self._needed_libraries = await self.inspector.find_used_libraries(missing) if missing else []
+        if missing != self._missing_libraries or is_thorough or self.needed_libraries:
+            self.needed_libraries = await self.inspector.find_used_libraries(missing) if missing else []
             self._missing_libraries = missing
-        differences = list(list_differences(own, primary))
-        differences += [f'the standby lacks the file "$libdir/{name}"' for name in self._needed_libraries]
+        differences = list(list_differences(own, primary)) if is_promotable else []
+        differences += [f'the standby lacks the file "$libdir/{name}"' for name in self.needed_libraries]
         if differences:
             raise ConfigurationError("; ".join(differences))
 

@@ -398,6 +398,8 @@ _FAILOVER_TEMPLATES = {
     "rewind.started": "started pg_rewind from {source}; local WAL ended at {end}",
     "rewind.failed": "could not rewind: {reason}",
     "rewind.done": "finished pg_rewind; new incarnation {incarnation}",
+    "clone.staging": "started copying {source} beside its present files",
+    "reinit.cancelled": "cancelled its reinitialization, which has failed",
     "clone.started": "started cloning {source}",
     "seed.done": "restored backup {label} instead of copying the primary",
     "seed.failed": "could not use a backup, and copies the primary instead: {error}",

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from http import HTTPStatus
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.api.inventory import check_new_nodes
+from holdfast.api.inventory import INVENTORY_REQUEST_TIMEOUT_MS, check_new_nodes
 from holdfast.api.requests import build_requester_headers
 from holdfast.cluster.components import redeclare_proxy, undeclare_proxy
 from holdfast.cluster.dcs_members import change_members, describe_member_changes
@@ -19,7 +20,6 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
-from holdfast.ha.state_table import GoalState
 from holdfast.ha.zones import ZoneRule
 from holdfast.system.waiting import Wait
 
@@ -43,6 +43,8 @@ async def plan_node_change(cluster: ClusterClient, operation: NodeOperation, nod
     lines = await _submit(cluster, operation, node, dry_run=True)
     if operation is NodeOperation.ADD:
         await _check_new_host(cluster, node)
+    elif operation is NodeOperation.REINIT:
+        await _check_clone(cluster, node)
     return [*lines, *await describe_member_changes(cluster, operation, node)]
 
 
@@ -59,6 +61,9 @@ async def change_node(
     if operation is NodeOperation.ADD:
         await _submit(cluster, operation, node, dry_run=True, is_starting=is_starting)
         await _check_new_host(cluster, node)
+    elif operation is NodeOperation.REINIT:
+        await _submit(cluster, operation, node, dry_run=True)
+        await _check_clone(cluster, node)
     summary, *_ = await _submit(cluster, operation, node, is_starting=is_starting)
     if operation is NodeOperation.REMOVE:
         await undeclare_proxy(cluster, node)  # now, while the node's address is still known
@@ -119,6 +124,15 @@ async def _check_new_host(cluster: ClusterClient, node: str) -> None:
         raise HoldfastError(f"cannot add {node}: {'; '.join(reasons)}")
 
 
+async def _check_clone(cluster: ClusterClient, node: str) -> None:
+    """Raise `HoldfastError` if the node knows that a copy would fail. It checks again before it begins."""
+    body = {"operation": NodeOperation.REINIT.value, "node": node, "dry_run": True}
+    with contextlib.suppress(AgentUnavailableError):
+        reply = await cluster.agent_client(node).submit("/membership", body, INVENTORY_REQUEST_TIMEOUT_MS)
+        if not reply.ok and reply.message != RETRY_MESSAGE:
+            raise HoldfastError(f"cannot reinit {node}, which is left unchanged: {reply.message}")
+
+
 async def _needs_local_node(cluster: ClusterClient, operation: NodeOperation, node: str) -> bool:
     """Return whether only the lack of an agent prevents the addition, and this client can start one."""
     if operation is not NodeOperation.ADD or not cluster.can_start_node(node):
@@ -176,6 +190,15 @@ def _build_cancelled_error(operation: NodeOperation, node: str) -> HoldfastError
     )
 
 
+async def _require_no_failed_clone(cluster: ClusterClient, node: str) -> None:
+    """Raise `HoldfastError` if a clone of the node has failed since the latest request."""
+    for event in reversed(await cluster.events()):
+        if event.kind == "membership.requested":
+            return
+        if event.kind == "action.failed" and event.source == node and str(event.detail["action"]).endswith("Clone"):
+            raise HoldfastError(f"could not reinit {node}, which keeps its files: {event.detail['error']}")
+
+
 class _NodeWatcher:
     """A poller of the cluster state and of one node, which prints each new message once."""
 
@@ -231,8 +254,7 @@ class _NodeWatcher:
             self.show(f"waiting for the agent of {self._node}")
             return None
         problem = report.alarm or next((str(f) for f in report.findings if f.code == REPAIR_FAILING), None)
-        is_untouched = report.member is not None and report.goal_state != GoalState.REINIT
-        if is_reinit_pending and is_untouched:
+        if is_reinit_pending and report.member is not None:
             problem = report.alarm  # the failing repair may be the reason for the request
         if problem is not None and not report.streaming and report.progress is None:
             raise HoldfastError(f"{self._node}: {problem} Run the command again to keep waiting")
@@ -272,6 +294,7 @@ async def _wait_for_streaming(
         state = await watcher.read_state()
         report = await watcher.follow_node()
         if node not in state.voters or (change is not None and report is not None and change.retires(report.member)):
+            await _require_no_failed_clone(cluster, node)
             raise _build_cancelled_error(NodeOperation.ADD if change is None else change.operation, node)
         if state.committed.leader.node == node:
             return f"{node} is the {_name_role(state)}"

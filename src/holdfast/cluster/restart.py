@@ -8,6 +8,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import filterfalse
 from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
@@ -149,7 +150,8 @@ async def restart_rolling(
 
 
 async def _has_unlogged_relations(cluster: ClusterClient, primary: str, progress: Progress) -> bool:
-    names = await fetch_unlogged_relations(cluster.agent_client(primary))
+    policy = await cluster.read_policy()
+    names = list(filterfalse(policy.is_disposable, await fetch_unlogged_relations(cluster.agent_client(primary))))
     if names:
         progress(
             f"{primary} restarts in place, because a switchover would empty unlogged tables: {format_names(names)}"

@@ -157,6 +157,18 @@ class Clone:
 
 
 @dataclass(frozen=True, slots=True)
+class StageClone:
+    """Make the copy for a later `Clone` while the server keeps running."""
+
+    source: Member | Upstream
+
+
+@dataclass(frozen=True, slots=True)
+class CancelReinit:
+    """End the pending reinitialization of this node, which has failed, so that it serves from its old files again."""
+
+
+@dataclass(frozen=True, slots=True)
 class StopForSwitchover:
     """Drain running transactions, then perform a fast shutdown while the target is still streaming."""
 
@@ -253,6 +265,8 @@ Action = (
     | ReadEndOfWal
     | Rewind
     | Clone
+    | StageClone
+    | CancelReinit
     | StopForSwitchover
     | CancelSwitchover
     | PollPeers

@@ -51,6 +51,8 @@ class SelectionCriteria:
     """The pending change. A member that it retires loses every tie."""
     virtual_address_holders: frozenset[str] = frozenset()
     """Avoided among equals: the loss of a host with the primary and the address disconnects every client."""
+    unfit_nodes: frozenset[str] = frozenset()
+    """The nodes that lack something that the queries need. One is chosen only if no other candidate is safe."""
 
 
 def choose_candidate(
@@ -61,6 +63,8 @@ def choose_candidate(
     A candidate that has failed is chosen again only if no other qualifies; if all have failed, they take turns.
     """
     choice = _choose_among(committed, participants, criteria)
+    if choice is not None and choice.candidate.node in criteria.unfit_nodes:
+        choice = _replace_unfit(choice, committed, participants, criteria)
     if choice is None or choice.candidate not in criteria.failed_candidates:
         return choice
     for oldest in range(criteria.failed_candidates.index(choice.candidate) + 1):
@@ -70,6 +74,24 @@ def choose_candidate(
         if other is not None:
             return other
     return choice
+
+
+def _replace_unfit(
+    choice: CandidateChoice,
+    committed: LeaderConfiguration,
+    participants: Sequence[ElectionParticipant],
+    criteria: SelectionCriteria,
+) -> CandidateChoice:
+    """Return another candidate, unless that loses commits or slots. A missing package can be installed later."""
+    by_member = {r.member: r for r in participants}
+    avoided = (*(member for member in by_member if member.node in criteria.unfit_nodes), *criteria.failed_candidates)
+    other = _choose_among(committed, participants, replace(criteria, allow_former_leader=True), avoided)
+    if other is None or other.reason is ChoiceReason.FORMER_LEADER:
+        return other or choice
+    unfit = by_member[choice.candidate]
+    fit = by_member[other.candidate]
+    loses_commits = committed.quorum.num_sync == 0 and fit.position < unfit.position
+    return choice if loses_commits or fit.ready_slots < unfit.ready_slots else other
 
 
 def _choose_among(

@@ -240,6 +240,7 @@ def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice 
         failed_candidates=state.failed_candidates,
         node_change=state.node_change,
         virtual_address_holders=o.virtual_address_holders,
+        unfit_nodes=o.unfit_nodes,
     )
     return choose_candidate(state.committed, participants, criteria)
 
@@ -262,6 +263,8 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     unpolled = set(state.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.participants)}
     if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
+    if choice.candidate.node in o.unfit_nodes and {member.node for member in missing} - o.unfit_nodes - {leader.node}:
+        grace_ms = o.timeouts.leader_restart_grace_ms
     if missing and is_async(state.committed.quorum) and {leader, choice.candidate} & o.unverified_members:
         grace_ms = o.timeouts.election_timeout_ms  # a standby may have WAL that a restarted node has lost
     if choice.reason is ChoiceReason.WITHIN_LAG and leader in missing and _is_under_repair(o, leader):

@@ -214,8 +214,13 @@ def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str])
         else None
     )
     holders = frozenset(name for name, report in survivors.items() if report and report.has_virtual_address)
+    unfit = frozenset(name for name, report in survivors.items() if report and report.repair and report.repair.is_unfit)
     criteria = SelectionCriteria(
-        policy=snapshot.policy, loss_limit=loss_limit, node_change=state.node_change, virtual_address_holders=holders
+        policy=snapshot.policy,
+        loss_limit=loss_limit,
+        node_change=state.node_change,
+        virtual_address_holders=holders,
+        unfit_nodes=unfit,
     )
     choice = choose_candidate(committed, participants, criteria)
     if choice is None or not prevote_passes(_build_external_observation(snapshot, survivors), state, available):

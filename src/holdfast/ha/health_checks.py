@@ -160,8 +160,6 @@ STALE_DATA = frozenset(
 )
 """The standby does not keep up with the primary."""
 
-_WAL_WAITS = ("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval")
-
 
 def find_finding(report: NodeReport, conditions: Collection[str]) -> Finding | None:
     """Return the first finding in the report whose code is one of ``conditions``."""
@@ -321,7 +319,7 @@ class HealthChecks:
         elif catch_up_ms and recovery.has_conflict:
             if is_lasting:
                 yield _C.REPLAY_CONFLICT.describe(detail)
-        elif recovery.wait_event.endswith(_WAL_WAITS) and not self._replay.target_moved:
+        elif recovery.awaits_wal and not self._replay.target_moved:
             return  # the received WAL ends in the middle of a record
         elif catch_up_ms == math.inf:
             yield _C.REPLAY_STALLED.describe(detail)

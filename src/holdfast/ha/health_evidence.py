@@ -32,8 +32,6 @@ class SqlProbeState:
     unwritable_reason: str | None = None
     """The reason why the server cannot commit, according to every new connection since ``unwritable_since_ms``."""
     unwritable_since_ms: int | None = None
-    is_rejected: bool = False
-    """True if the last response to a login was an error."""
 
 
 _EMPTY_PROBE = SqlProbeState()

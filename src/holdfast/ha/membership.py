@@ -252,8 +252,8 @@ def _plan_reinit(o: Observation, state: ClusterState, node: str, source: str) ->
     _check_quorum(o, state, node, may_degrade=o.policy.allows_async_commit)
     steps = (
         f"stop sending reads to {node}, and remove it from the quorum (without another standby, commit asynchronously)",
-        f"stop PostgreSQL on {node} and take a capture",
-        f"replace its data directory with a clone of {source}",
+        f"copy {source} beside the present files of {node}",
+        f"stop PostgreSQL on {node}, take a capture, and replace its files with the copy",
         f"add {node} to the quorum once it has caught up, if the policy allows",
     )
     return NodeChangePlan(NodeChange(NodeOperation.REINIT, node, member.incarnation), f"reinitialize {node}", steps)

@@ -126,6 +126,12 @@ class Observation:
     """``host:port`` of `leader_or_candidate`."""
     needs_reinit: bool = False
     """True if `holdfast.ha.repair_ladder` asks for a clone."""
+    has_staged_clone: bool = False
+    """True if a complete copy of the present upstream is ready to replace the data directory."""
+    reinit_failed_ms: int | None = None
+    """Time at which the clone for the pending `holdfast node reinit` has failed, if it has in this phase."""
+    is_unfit: bool = False
+    """See `RepairReport.is_unfit`."""
     needs_restart: bool = False
     """True if the ladder asks for the server to be stopped. The usual rules then restart or replace it."""
     is_repairing: bool = False
@@ -192,6 +198,13 @@ class Observation:
         """The nodes whose hosts were last known to have the virtual address."""
         peers = {name for name, peer in self.peers.items() if peer.report and peer.report.has_virtual_address}
         return frozenset(peers | {self.node} if self.has_virtual_address else peers)
+
+    @property
+    def unfit_nodes(self) -> frozenset[str]:
+        """The nodes that were last known to lack something that the queries need."""
+        reports = (peer.report for peer in self.peers.values() if peer.report is not None)
+        peers = {report.node for report in reports if report.repair is not None and report.repair.is_unfit}
+        return frozenset(peers | {self.node} if self.is_unfit else peers)
 
     @property
     def position(self) -> WalPosition | None:

@@ -36,6 +36,8 @@ class _Attempts:
     completed: int = 0
     failed: int = 0
     """Consecutive failures."""
+    failed_copies: int = 0
+    """Those failures that have loaded the source."""
     error: str | None = None
     """The most recent failure, unless it is reported elsewhere."""
     not_before_ms: int | None = None
@@ -71,12 +73,9 @@ class ActionBackoff:
                 self._alarm = None
 
     def _forget_repairs_of_old_data(self) -> None:
-        """Keep only the failures of a clone, because the requested one replaces what the other attempts were about."""
-        obsolete = set(_REPAIRS)
-        if self._attempts.get(a.Clone, _Attempts()).failed:
-            obsolete.remove(a.Clone)
-        self._attempts = {kind: entry for kind, entry in self._attempts.items() if kind not in obsolete}
-        if self._alarm is not None and self._alarm[0] in obsolete:
+        """Let a requested clone begin at once. It replaces what the attempts were about, and a failure cancels it."""
+        self._attempts = {kind: entry for kind, entry in self._attempts.items() if kind not in _REPAIRS}
+        if self._alarm is not None and self._alarm[0] in _REPAIRS:
             self._alarm = None
 
     def admit(self, kind: ActionType, now_ms: int) -> bool:
@@ -99,14 +98,21 @@ class ActionBackoff:
             if self._alarm is not None and self._alarm[0] is kind:
                 self._alarm = None
 
-    def record_failure(self, kind: ActionType, now_ms: int, error: str | None) -> int:
-        """Record a failure and return the pause in milliseconds. Without an ``error`` text it raises no alarm."""
+    def record_failure(self, kind: ActionType, now_ms: int, error: str | None, *, has_copied: bool = False) -> int:
+        """Record a failure and return the pause in milliseconds. Without an ``error`` text it raises no alarm.
+
+        ``has_copied`` marks a `CopyFailedError`. A node without usable files has no alternative to another copy.
+        """
         attempts = self._attempts.setdefault(kind, _Attempts())
         pause_ms = self._compute_backoff_ms(attempts.failed)
-        attempts.failed = attempts.failed + 1
+        attempts.failed += 1
+        attempts.failed_copies += has_copied
+        is_futile = has_copied and attempts.failed_copies > 1
+        if is_futile:
+            pause_ms = self._compute_repair_pause_ms(a.Clone, attempts.failed_copies)
         attempts.error = error
         attempts.not_before_ms = now_ms + pause_ms
-        if attempts.failed > ATTEMPTS_BEFORE_ALARM and error is not None:
+        if (is_futile or attempts.failed > ATTEMPTS_BEFORE_ALARM) and error is not None:
             self._alarm = kind, attempts.failed
         return pause_ms
 
@@ -126,13 +132,15 @@ class ActionBackoff:
         kind, count = self._alarm
         cause = self._attempts.get(kind, _Attempts()).error or server_error or "the server log shows no error"
         purpose = _REPAIRS.get(kind, f"perform {kind.__name__}")
+        hint = "Run `holdfast check setup` on this host. The agent keeps trying, with growing pauses"
+        if kind in (a.StartPostgres, a.Follow):
+            hint += "; `holdfast node reinit` replaces the files of a standby"
         return Finding(
             REPAIR_FAILING,
             Severity.ALARM,
             "the agent cannot repair the node",
             f"Attempts to {purpose} without effect: {count}. Cause: {cause.rstrip('.')}.",
-            "Run `holdfast check setup` on this host. The agent keeps trying, with growing pauses; "
-            "`holdfast node reinit` replaces the files of a standby.",
+            f"{hint}.",
         )
 
     def _compute_repair_pause_ms(self, kind: ActionType, completed: int) -> int:

@@ -1,7 +1,10 @@
 """The repair of a server that does not do its job while its peers do (docs/internals/repairs.md).
 
 A standby is restarted, and cloned if it still fails. A primary is stopped, which starts an ordinary failover, and is
-then treated like any standby. The step depends on the outcome of the previous ones, and never on the text of an error.
+then treated like any standby. The step depends on the outcome of the previous ones.
+
+A step needs positive evidence that the fault is in this server, and that the step can remove it without a loss.
+Otherwise the symptom is only reported.
 
 The ladder only asks for a step. The election decides which node has every commit, and the state table whether a data
 directory may be discarded, so no commit depends on this state, which is lost when the agent exits.
@@ -14,11 +17,12 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum
 from typing import Final
 
-from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.cluster_state import ClusterState, NodeOperation
 from holdfast.core.model.findings import UNLOGGED_TABLES, Finding
 from holdfast.core.model.node_health import HeartbeatStats
 from holdfast.core.model.repair import RepairReport, Symptom
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.ha.cloning import may_switch
 from holdfast.ha.discard_wal import is_removal_blocked, may_replace_data
 from holdfast.ha.election import find_available_members, prevote_passes
 from holdfast.ha.failover_blockers import is_rebuilding
@@ -41,7 +45,7 @@ _HOST_FAULTS: Final = (
     HealthCondition.LOCALE_MISSING,
     HealthCondition.STORAGE_STALLED,
 )
-_REPLAY_HOLDS: Final = (HealthCondition.REPLAY_PAUSED, HealthCondition.REPLAY_DELAYED)
+_MAX_PAUSE_DOUBLINGS: Final = 4
 MAX_REPLACEMENTS: Final = 3
 """An election can choose a failing node again before it has been cloned."""
 _NO_HEARTBEAT: Final = HeartbeatStats()
@@ -61,10 +65,13 @@ class RepairBlocker(Enum):
     PAUSED = "the cluster is paused until `holdfast resume`"
     SHARED = "no other node is known to be free of the fault"
     HOST = "the node has a fault of its configuration or its host, which must be corrected first"
-    NO_SOURCE = "this node cannot log in to a working primary"
+    NO_SOURCE = "this node is not known to be able to stream from a working primary"
     QUORUM = "the quorum cannot do without this standby"
-    NO_FAILOVER = "other databases may work, and a failover needs the operator or could lose unlogged tables or slots"
+    NO_FAILOVER = (
+        "clients may still be served, and a failover needs the operator or could lose unlogged tables or slots"
+    )
     ONLY_COPY = "its WAL cannot be read, and may have commits that the primary lacks"
+    CLONE_FAILED = "a clone has failed"
     EXHAUSTED = "the previous repairs have not helped"
 
 
@@ -75,18 +82,23 @@ class RepairEvidence:
     login_errors: Mapping[str, str] = field(default_factory=dict)
     """PostgreSQL's message for each database to which logins keep failing."""
     working_databases: tuple[str, ...] = ()
-    accepts_other_logins: bool = False
-    """True if logins to database ``postgres`` succeed in spite of ``login_errors``."""
+    accepts_other_logins: bool = True
+    """False only if logins to every database fail."""
+    has_clients: bool = True
+    """False only if the primary is known to have no session of an application."""
+    lacks_libraries: bool = False
+    """True if a library is missing that the primary has, and that implements a function."""
     is_failover_lossless: bool = False
     """True if a promotion is known to keep the unlogged tables and the logical slots."""
     heartbeat: HeartbeatStats = _NO_HEARTBEAT
     finding_codes: frozenset[str] = frozenset()
-    is_replay_busy: bool = False
-    """True if the startup process uses a CPU or a disk, as it does during one long WAL record."""
+    is_replay_idle: bool = False
+    """True if the startup process was last seen to wait for WAL, or to be stuck. Any other state may be legitimate."""
     could_start: bool = True
     """False if the running server is known not to start again from the present files."""
-    reaches_primary: bool = True
-    """False if the replication role's logins to the primary fail, so that a clone would too."""
+    reaches_source: bool | None = None
+    """The outcome of the agent's latest trial of the walreceiver's connection; None before the first."""
+    source_error: str | None = None
     lacks_stream: bool = False
     """True if the standby does not stream, or only for moments, although its upstream runs."""
     is_wal_removed: bool = False
@@ -103,6 +115,9 @@ class RepairCase:
     symptom: Symptom
     step: RepairStep
     is_step_spent: bool
+    has_clone_failed: bool
+    is_source_proven: bool
+    """True if no trial of the source has failed for as long as the symptom needs to be attributed to this server."""
     has_begun: bool
     has_followed_leader: bool
 
@@ -156,9 +171,7 @@ def _is_damage(heartbeat: HeartbeatStats) -> bool:
 
 def _has_host_fault(case: RepairCase) -> bool:
     would_stay_down = case.symptom is not Symptom.START and not case.evidence.could_start
-    # A standby connects only at the end of its local WAL, and a repair would destroy the state that is being held.
-    is_held = case.symptom is Symptom.STREAM and not case.evidence.finding_codes.isdisjoint(_REPLAY_HOLDS)
-    return would_stay_down or is_held or not case.evidence.finding_codes.isdisjoint(_HOST_FAULTS)
+    return would_stay_down or not case.evidence.finding_codes.isdisjoint(_HOST_FAULTS)
 
 
 def _lacks_source(case: RepairCase) -> bool:
@@ -169,7 +182,10 @@ def _lacks_source(case: RepairCase) -> bool:
         return True
     source = list_peer_repairs(case.o).get(case.state.upstream_node or "")
     copies_damage = case.step is RepairStep.CLONE and source is not None and source.is_damaged
-    return copies_damage or (case.state.relay is None and not case.evidence.reaches_primary)
+    if copies_damage or case.has_begun:  # the copy itself may use the last WAL senders
+        return copies_damage
+    is_independent = case.state.relay is not None and case.symptom not in (Symptom.STREAM, Symptom.STALL)
+    return not (case.is_source_proven or is_independent)
 
 
 def _is_needed_by_quorum(case: RepairCase) -> bool:
@@ -179,18 +195,20 @@ def _is_needed_by_quorum(case: RepairCase) -> bool:
     return (confirms_commits or case.step is RepairStep.CLONE) and is_removal_blocked(case.o, case.state)
 
 
+def _may_serve(case: RepairCase) -> bool:
+    """Return whether an application may still use the primary. A heartbeat's damage may be confined to its table."""
+    return case.symptom is Symptom.COMMIT or case.evidence.accepts_other_logins or case.evidence.has_clients
+
+
 def _risks_working_databases(case: RepairCase) -> bool:
-    """Return whether the databases that still work would lose data, or depend on another start of this primary."""
-    is_partial = case.symptom is Symptom.LOGIN and case.evidence.accepts_other_logins
+    """Return whether the clients that are still served would lose data, or depend on another start of this primary."""
+    evidence = case.evidence
     if case.step is not RepairStep.REPLACE or case.has_begun:
         return False
-    may_lose_data = not case.evidence.is_failover_lossless or UNLOGGED_TABLES in case.evidence.finding_codes
-    if case.symptom is Symptom.COMMIT:  # the damage may be confined to the heartbeat's table
-        return may_lose_data
-    if not is_partial:
-        return False
-    if may_lose_data:
+    if _may_serve(case) and (not evidence.is_failover_lossless or UNLOGGED_TABLES in evidence.finding_codes):
         return True
+    if case.symptom is Symptom.COMMIT or not evidence.accepts_other_logins:
+        return False
     o = case.o
     others = find_available_members(o, case.state, o.now_ms - max_report_age_ms(o.timeouts))
     others -= {case.state.committed.leader}
@@ -214,6 +232,8 @@ def _awaits_other_rebuild(case: RepairCase) -> bool:
     """Return whether a clone must wait for one that needs no turn: a rejoin or `node reinit`."""
     if case.step is not RepairStep.CLONE or case.has_begun:
         return False
+    if case.state.node_change is not None and case.state.node_change.operation is NodeOperation.REINIT:
+        return True
     reports = (get_fresh_report(case.o, name) for name in case.state.data_nodes if name != case.o.node)
     return any(report is not None and is_rebuilding(report) for report in reports)
 
@@ -226,6 +246,7 @@ GUARDS: Final[Mapping[RepairBlocker, Callable[[RepairCase], bool]]] = {
     RepairBlocker.QUORUM: _is_needed_by_quorum,
     RepairBlocker.NO_FAILOVER: _risks_working_databases,
     RepairBlocker.ONLY_COPY: _may_be_only_copy,
+    RepairBlocker.CLONE_FAILED: lambda case: case.has_clone_failed,
     RepairBlocker.EXHAUSTED: _is_exhausted,
 }
 """The conditions under which a symptom is only reported. The first that holds is shown."""
@@ -240,7 +261,10 @@ class RepairLadder:
         self.step: RepairStep | None = None
         """The step that is being carried out."""
         self.report = RepairReport()
+        self.needs_trials = False
+        """True while the evidence must include the state of replay and a trial of the source."""
         self._evidence = RepairEvidence()
+        self._source_failed_ms: int | None = None
         self._since_ms: dict[str, int] = {}
         self._taken: set[RepairStep] = set()
         """The steps since the server last worked for long."""
@@ -255,6 +279,10 @@ class RepairLadder:
         self._unfinished_starts = 0
         self._replay_lsn = 0
         self._failed_clones = 0
+        self._clone_error: str | None = None
+        self._has_copy_failed = False
+        """True if that error was not found by a check, so that only a new source or the operator shows a change."""
+        self._source: tuple[int, str | None] | None = None
         self._step_ms = 0
         """The last time at which a step was in progress."""
         self._is_repairing = False
@@ -278,15 +306,21 @@ class RepairLadder:
         if self.step is RepairStep.CLONE:
             self._taken |= {RepairStep.RESTART, RepairStep.CLONE}
         self._is_rewound = False
-        self._failed_clones = 0
+        self._forget_failed_clones()
         self._commit_error = None
         self._forget_data_directory()
 
-    def on_clone_failed(self) -> None:
-        """Let the server run on its old files until the next attempt."""
+    def on_clone_failed(self, error: str, *, has_copied: bool = False) -> None:
+        """Let the server run on its old files. The checks are repeated after a pause, but a copy is not."""
         if self.step is RepairStep.CLONE:
             self.step = None
             self._failed_clones += 1
+            self._clone_error = error
+            self._has_copy_failed = has_copied
+
+    def _forget_failed_clones(self) -> None:
+        self._failed_clones = 0
+        self._has_copy_failed = False
 
     def _forget_data_directory(self) -> None:
         self.step = None
@@ -296,7 +330,14 @@ class RepairLadder:
     @property
     def refuses_reads(self) -> bool:
         """True if clients are better served by another node."""
-        return self.symptom in (Symptom.LOGIN, Symptom.STALL) and self.blocker is not RepairBlocker.SHARED
+        is_failing = self.symptom in (Symptom.LOGIN, Symptom.STALL) and self.blocker is not RepairBlocker.SHARED
+        return is_failing or self._evidence.lacks_libraries
+
+    @property
+    def _is_unfit(self) -> bool:
+        evidence = self._evidence
+        lacks_files = evidence.lacks_libraries or HealthCondition.LOCALE_MISSING in evidence.finding_codes
+        return lacks_files or bool(evidence.login_errors) or self._commit_error is not None
 
     @property
     def error(self) -> str | None:
@@ -312,14 +353,17 @@ class RepairLadder:
         symptom = self._find_symptom(o, evidence)
         self._evidence = evidence
         self._track_upstream(o)
-        self._track_step(o, state)
+        self._track_step(o, state, symptom)
         if self.step is None:
             self.symptom = symptom
             self._track_outcome(o)
         case = self._build_case(o, state)
         self.blocker = None if case is None else next((b for b, holds in GUARDS.items() if holds(case)), None)
         is_due = case is not None and self.blocker is None and not _awaits_other_rebuild(case)
-        if self.blocker is not None and not o.rebuilding:
+        if self.blocker is RepairBlocker.NO_SOURCE and evidence.reaches_source is None and self.step is None:
+            self.blocker = None  # the first trial is still running
+        if self.blocker is not None and not (o.rebuilding or self._is_copying(o)):
+            self.on_clone_failed(self.blocker.value)
             self.step = None
             self._is_repairing = False
         self._assign_turn(o, state, wants_turn=is_due or self._is_repairing)
@@ -328,8 +372,8 @@ class RepairLadder:
         if case is not None and self.step is None and has_waited and self._has_turn(o, case.state):
             self._begin(case)
         self.report = self._build_report(is_due=is_due)
-        if self._is_repairing:
-            o = replace(o, is_repairing=True)
+        if self._is_repairing or self.report.is_unfit:
+            o = replace(o, is_repairing=self._is_repairing, is_unfit=self.report.is_unfit)
         if self.step is None:
             # Another start would hide the symptom before the turn can be granted.
             is_waiting = is_due and not self._has_lasted(o, "due", is_due, o.timeouts.rejoin_timeout_ms)
@@ -340,6 +384,10 @@ class RepairLadder:
             needs_reinit=self.step is RepairStep.CLONE,
             has_followed_leader=self._has_followed_leader(o),
         )
+
+    def _is_copying(self, o: Observation) -> bool:
+        """Return whether the copy beside the server is incomplete. It does no harm, so the guards decide afterwards."""
+        return self.step is RepairStep.CLONE and not (may_switch(o) or o.policy.paused)
 
     def _begin(self, case: RepairCase) -> None:
         self.step = case.step
@@ -365,13 +413,12 @@ class RepairLadder:
             self._unfinished_starts = 0
         elif has_replayed:
             self._unfinished_starts = min(self._unfinished_starts, 1)
-        is_idle = o.server.status is ServerStatus.STANDBY and not has_replayed and not evidence.is_replay_busy
-        has_stall = is_idle and o.server.streaming and not evidence.finding_codes.isdisjoint(STALLS)
+        has_stall = o.server.streaming and not has_replayed and not evidence.finding_codes.isdisjoint(STALLS)
         lacks_stream = evidence.lacks_stream and not has_replayed
         lacks_stream &= o.server.status is not ServerStatus.STOPPED
-        if evidence.reaches_primary and not self._evidence.reaches_primary:
-            lacks_stream = has_stall = False  # the standby gets the full time to connect
         self._is_wal_removed = lacks_stream and (self._is_wal_removed or evidence.is_wal_removed)
+        self.needs_trials = has_stall or lacks_stream or self._unfinished_starts > 0 or self.symptom is not None
+        is_waiting = self._awaits_wal(o, evidence)
         # A lack of CPU time explains a missing answer, but not a refusal.
         stream_limit_ms = limit_ms // o.slowdown if self._is_wal_removed else limit_ms
         is_start_overdue = self._has_lasted(o, "start", self._unfinished_starts > 0, limit_ms)
@@ -382,10 +429,21 @@ class RepairLadder:
             Symptom.LOGIN: bool(evidence.login_errors),
             Symptom.COMMIT: self._track_commits(o, evidence.heartbeat),
             Symptom.START: is_start_overdue and has_tried and is_down,
-            Symptom.STREAM: self._has_lasted(o, "stream", lacks_stream, stream_limit_ms),
-            Symptom.STALL: self._has_lasted(o, "stall", has_stall, limit_ms),
+            Symptom.STREAM: self._has_lasted(o, "stream", lacks_stream and is_waiting, stream_limit_ms),
+            Symptom.STALL: self._has_lasted(o, "stall", has_stall and is_waiting, limit_ms),
         }
         return next((symptom for symptom, is_present in symptoms.items() if is_present), None)
+
+    def _awaits_wal(self, o: Observation, evidence: RepairEvidence) -> bool:
+        """Return whether replay was recently idle. Between two attempts to connect, it works for a moment."""
+        return not self._has_lasted(o, "occupied", not evidence.is_replay_idle, o.timeouts.hang_timeout_ms)
+
+    def _is_source_proven(self, o: Observation) -> bool:
+        if not self._evidence.reaches_source:
+            return False
+        if self.symptom not in (Symptom.STREAM, Symptom.STALL) or self._is_wal_removed:
+            return True
+        return self._source_failed_ms is None or o.now_ms - self._source_failed_ms >= o.timeouts.rejoin_timeout_ms
 
     def _track_commits(self, o: Observation, heartbeat: HeartbeatStats) -> bool:
         """Return whether commits keep failing, or did so on this former primary and do not on its successor."""
@@ -398,12 +456,15 @@ class RepairLadder:
         is_suspect = report is not None and not report.is_damaged
         return self._has_lasted(o, "commit", bool(heartbeat.error) or is_suspect, o.timeouts.hang_timeout_ms)
 
-    def _track_step(self, o: Observation, state: ClusterState | None) -> None:
-        """End a step that is complete, or that a failover or the primary has made impossible."""
+    def _track_step(self, o: Observation, state: ClusterState | None, symptom: Symptom | None) -> None:
+        """End a step that is complete or no longer needed, or that a failover or the primary has made impossible."""
         is_kept = self.step is RepairStep.CLONE and state is not None and not may_replace_data(o, state)
         limit_ms = o.timeouts.standby_removal_timeout_ms + o.timeouts.rejoin_timeout_ms
-        if self._has_lasted(o, "kept", is_kept and not o.rebuilding, limit_ms):
-            self.on_clone_failed()
+        if self._has_lasted(o, "kept", is_kept and may_switch(o) and not o.rebuilding, limit_ms):
+            self.on_clone_failed("the primary has not removed the standby from the quorum")
+        is_cured = self._is_copying(o) and symptom is None and _is_working(o)
+        if self._has_lasted(o, "needless", is_cured, o.timeouts.hang_timeout_ms):
+            self.on_clone_failed("the server has worked again during the copy")
         if self.step is None:
             return
         self._step_ms = o.now_ms
@@ -427,7 +488,7 @@ class RepairLadder:
             self._relapses += bool(self._taken)
             self._taken.clear()
             self._replacements.clear()
-            self._failed_clones = 0
+            self._forget_failed_clones()
         if self._has_lasted(o, "sound", works, timeouts.repair_memory_ms):
             self._relapses = 0
 
@@ -440,13 +501,18 @@ class RepairLadder:
             step = RepairStep.REPLACE
         elif self.symptom is Symptom.COMMIT and self._commit_error is None:
             return None
-        elif RepairStep.RESTART in self._taken or self._is_rewound or self.symptom is Symptom.START:
+        elif (
+            RepairStep.RESTART in self._taken
+            or self._is_rewound
+            or self._is_wal_removed
+            or self.symptom is Symptom.START
+        ):
             step = RepairStep.CLONE
         else:
             step = RepairStep.RESTART
-        retry_ms = self._step_ms + (o.timeouts.rejoin_timeout_ms << self._failed_clones)
-        is_deferred = self.step is None and step is RepairStep.CLONE and self._failed_clones > 0 and o.now_ms < retry_ms
-        is_spent = step in self._taken or is_deferred
+        retry_ms = self._step_ms + (o.timeouts.rejoin_timeout_ms << min(self._failed_clones, _MAX_PAUSE_DOUBLINGS))
+        is_deferred = self._has_copy_failed or (self._failed_clones > 0 and o.now_ms < retry_ms)
+        is_spent = step in self._taken
         is_spent |= self.step is None and step is RepairStep.REPLACE and len(self._replacements) >= MAX_REPLACEMENTS
         return RepairCase(
             o=o,
@@ -455,6 +521,8 @@ class RepairLadder:
             symptom=self.symptom,
             step=self.step or step,
             is_step_spent=is_spent,
+            has_clone_failed=self.step is None and step is RepairStep.CLONE and is_deferred,
+            is_source_proven=self._is_source_proven(o),
             has_begun=self.step is not None,
             has_followed_leader=self._has_followed_leader(o),
         )
@@ -463,6 +531,12 @@ class RepairLadder:
         return o.cluster_state is not None and o.cluster_state.epoch == self._followed_epoch
 
     def _track_upstream(self, o: Observation) -> None:
+        if self._evidence.reaches_source is False:
+            self._source_failed_ms = o.now_ms
+        state = o.cluster_state
+        if state is not None and self._source != (state.epoch, state.relay):
+            self._source = state.epoch, state.relay
+            self._forget_failed_clones()
         if o.policy.paused or o.has_foreign_wal or o.server.status is ServerStatus.PRIMARY:
             self._followed_epoch = None  # during a pause, the operator may replace the files
         elif o.server.streaming and o.server.position is not None and o.is_on_leader_history():
@@ -495,6 +569,7 @@ class RepairLadder:
         return RepairReport(
             symptom=None if self.symptom is None else self.symptom.value,
             is_damaged=bool(evidence.login_errors) or _is_damage(evidence.heartbeat),
+            is_unfit=self._is_unfit,
             failing_databases=tuple(evidence.login_errors),
             working_databases=evidence.working_databases,
             wants_turn=is_due or self._is_repairing,
@@ -505,23 +580,44 @@ class RepairLadder:
 
     def describe(self, o: Observation, logged_error: str | None) -> Iterator[Finding]:
         """Yield the alarm for the symptom, unless another finding reports it and its repair can proceed."""
-        if self.symptom is None or self.symptom is Symptom.START:  # see `ActionBackoff.describe`
+        if self.symptom is None:
             return
+        if self.symptom is Symptom.START and self.blocker is not RepairBlocker.CLONE_FAILED:
+            return  # see `ActionBackoff.describe`
         if self.symptom is Symptom.STREAM and self.blocker is RepairBlocker.QUORUM:
             yield describe_blocked_rebuild("It does not stream even after a restart")
         elif self.error is not None or self.blocker is not None:
             error = (self.error or logged_error or "The server log shows no error").rstrip(".")
-            outlook = "repairs it in its turn" if self.blocker is None else f"leaves it, because {self.blocker.value}"
-            finding = HealthCondition.SERVER_FAILING.describe(f"{error}. The agent {outlook}.")
+            finding = HealthCondition.SERVER_FAILING.describe(f"{error}. The agent {self._describe_outlook(o)}.")
             yield replace(finding, message=_MESSAGES[self.symptom], hint=self._find_hint(o) or finding.hint)
+
+    def _describe_outlook(self, o: Observation) -> str:
+        if self.blocker is None and o.server.status is ServerStatus.UNRESPONSIVE:
+            return "cannot examine the server"
+        if self.blocker is None:
+            return "repairs it in its turn"
+        causes = {RepairBlocker.NO_SOURCE: self._evidence.source_error, RepairBlocker.CLONE_FAILED: self._clone_error}
+        cause = causes.get(self.blocker)
+        return f"leaves it, because {self.blocker.value}" + (f": {cause.rstrip('.')}" if cause else "")
 
     def _find_hint(self, o: Observation) -> str | None:
         if self.blocker is None:
-            return "Follow the repair with `holdfast incident events`."
+            is_due = o.server.status is not ServerStatus.UNRESPONSIVE
+            return "Follow the repair with `holdfast incident events`." if is_due else None
         if self.blocker in (RepairBlocker.HOST, RepairBlocker.NO_SOURCE):
             return "Run `holdfast check setup` on this host, and see the other findings of `holdfast status`."
         if self.blocker is RepairBlocker.NO_FAILOVER:
-            return "Run `holdfast check failover`. `holdfast switchover --force` moves the primary."
+            return (
+                f"Correct that error. If only a restart can, run `holdfast node restart {o.node}`, after which a "
+                "failover follows only if the error remains. "
+                "`holdfast switchover --force` moves the primary, and empties the unlogged tables."
+            )
+        if self.blocker is RepairBlocker.CLONE_FAILED and self._has_copy_failed:
+            return (
+                f"The agent makes no further copy. Once that error cannot recur, run `holdfast node reinit {o.node}`."
+            )
+        if self.blocker is RepairBlocker.CLONE_FAILED:
+            return f"The agent checks again, with growing pauses. `holdfast node reinit {o.node} --dry-run` checks now."
         is_primary = o.server.status is ServerStatus.PRIMARY
         if self.symptom is Symptom.COMMIT and is_primary:
             return None
@@ -532,6 +628,7 @@ class RepairLadder:
 _MESSAGES: Final = {
     Symptom.LOGIN: "new logins fail",
     Symptom.COMMIT: "commits fail when this server is the primary",
+    Symptom.START: "the standby does not start",
     Symptom.STREAM: "the standby does not stream",
     Symptom.STALL: "the standby makes no progress",
 }

@@ -9,7 +9,7 @@ from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member, 
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.lsn import is_on_history
 from holdfast.core.model.node_report import NodeReport
-from holdfast.core.model.server_view import ServerStatus
+from holdfast.core.model.server_view import ServerStatus, Upstream
 from holdfast.ha.actions import (
     Action,
     ApplyPostgresQuorum,
@@ -290,13 +290,19 @@ def _stop_retired(o: Observation) -> tuple[Action, ...]:
     return (StopPostgres(immediate=not (is_standby and o.is_outside_cluster)),)
 
 
-def _clone_in_region(o: Observation) -> tuple[Action, ...]:
-    """Clone the relay, so that only the relay copies data from the other region."""
-    state = _require_cluster_state(o)
+def find_clone_source(o: Observation, state: ClusterState) -> Member | Upstream | None:
+    """Return the server to copy. In a standby region, only the relay copies data from the other region."""
+    if state.relay is None:
+        return o.leader_or_candidate
     if state.relay != o.node:
-        return (Clone(o.upstream),) if o.upstream is not None and get_following_relay(o, state) is not None else ()
+        return o.upstream if get_following_relay(o, state) is not None else None
     primary = find_remote_primary(state.region, o.remote)
-    return (Clone(build_remote_upstream(state.region, primary)),) if state.region and primary else ()
+    return build_remote_upstream(state.region, primary) if state.region and primary else None
+
+
+def _clone_in_region(o: Observation) -> tuple[Action, ...]:
+    source = find_clone_source(o, _require_cluster_state(o))
+    return () if source is None else (Clone(source),)
 
 
 def _attach_in_region(o: Observation) -> tuple[Action, ...]:

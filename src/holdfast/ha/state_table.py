@@ -8,10 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.core.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase, NodeOperation
+from holdfast.core.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import Action
+from holdfast.ha.cloning import is_reinit_due, may_switch
 from holdfast.ha.discard_wal import may_rebuild, may_replace_data, should_discard_wal
 from holdfast.ha.durability import holds_lease, needs_lease
 from holdfast.ha.observation import Observation
@@ -20,7 +21,6 @@ from holdfast.ha.region import (
     DIVERGED_GOAL,
     FOLLOW_RELAY_GOAL,
     RELAY_GOAL,
-    get_following_relay,
     is_on_remote_history,
     is_replaced,
     may_discard_wal,
@@ -431,6 +431,8 @@ def _get_repair_goal(o: Observation, state: ClusterState, observed_state: Observ
         return None
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
         return None
+    if o.needs_reinit and not may_switch(o):
+        return None
     if has_diverged(o, state):
         return None  # a rewind lists and salvages that WAL
     return GoalState.REPAIR_CLONE if o.needs_reinit and may_replace_data(o, state) else GoalState.REPAIR_STOP
@@ -446,7 +448,7 @@ def _get_region_goal(o: Observation, state: ClusterState, observed_state: Observ
     follow = GoalState.RELAY if state.relay == o.node else GoalState.FOLLOW_RELAY
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
         return follow
-    if _is_reinit_due(o, state):
+    if is_reinit_due(o, state) and may_switch(o):
         return GoalState.REINIT
     on_history = is_on_remote_history(o)
     if on_history is False:
@@ -470,7 +472,7 @@ def _get_follower_goal(o: Observation, state: ClusterState, observed_state: Obse
         return GoalState.CHECK_DIVERGENCE  # the primary's data directory was lost; the others must fail over
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
         return follow
-    if _is_reinit_due(o, state):
+    if is_reinit_due(o, state) and may_switch(o):
         return GoalState.REINIT
     if observed_state is ObservedState.ATTACHED and o.server.streaming:
         return follow
@@ -481,16 +483,6 @@ def _get_follower_goal(o: Observation, state: ClusterState, observed_state: Obse
         return follow
     may_discard = should_discard_wal(o, state) if follow is GoalState.FOLLOW_CANDIDATE else may_rebuild(o, state)
     return GoalState.REJOIN if may_discard else GoalState.AWAIT_REMOVAL
-
-
-def _is_reinit_due(o: Observation, state: ClusterState) -> bool:
-    """Return whether the operator has asked to replace this data directory, and a running primary can do without it."""
-    change = state.node_change
-    if change is None or change.operation is not NodeOperation.REINIT or not change.retires(o.member):
-        return False
-    if state.relay is not None:
-        return get_following_relay(o, state) is not None
-    return may_replace_data(o, state)
 
 
 def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:

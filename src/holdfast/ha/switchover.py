@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
+from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
@@ -21,7 +22,8 @@ class SwitchoverConsent:
 
     slots: frozenset[str] | None = frozenset()
     """The logical slots that are ready on the target, or whose loss was accepted; None to accept any loss."""
-    loses_unlogged: bool = False
+    unlogged: UnloggedCheck | None = field(default_factory=UnloggedCheck)
+    """The check that has found nothing to lose while the clients were held; None to accept any loss."""
 
 
 def is_switching_away(o: Observation) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.findings import NOT_EXAMINED, UNLOGGED_TABLES, Finding, Severity, limit_findings
-from holdfast.core.model.inventory import format_names
+from holdfast.core.model.inventory import UnloggedCheck, format_names
+from holdfast.core.model.quoting import format_name
 from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
@@ -22,7 +23,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import (
     FIRST_UNLOGGED_QUERY,
     UNLOGGED_DATABASES_QUERY,
-    list_unlogged_relations,
+    check_unlogged,
 )
 from holdfast.postgres.quorum_lsn import bypasses_quorum
 from holdfast.postgres.schema import NO_LOCK_WAIT
@@ -107,6 +108,8 @@ class DurabilityCheck:
         self._by_database: dict[str, _Database] = {}
         """The database that was scanned longest ago comes first."""
         self._current_scans: set[str] = set()
+        self.is_disposable: Callable[[str], bool] = lambda name: False
+        """See `Policy.is_disposable`."""
         self.has_new_databases = False
         """True while this primary has databases that it has never scanned. Each check scans one of them."""
 
@@ -148,13 +151,13 @@ class DurabilityCheck:
         findings += [finding for name in sorted(self._by_database) for finding in self._by_database[name].findings]
         return limit_findings(findings)
 
-    async def list_unlogged_tables(self) -> list[str]:
+    async def check_unlogged(self) -> UnloggedCheck:
         """Scan every database now, because the findings can be old or incomplete. Raises `PostgresError`."""
-        return await list_unlogged_relations(self._instance.build_superuser_conninfo())
+        return await check_unlogged(self._instance.build_superuser_conninfo(), self.is_disposable)
 
-    async def list_unlogged_files(self) -> list[str]:
+    async def list_unlogged_files(self, check: UnloggedCheck) -> list[str]:
         """Name the files of the stopped server that a promotion would empty. Raises `HoldfastError` and `OSError`."""
-        read = partial(list_unlogged_files, self._instance.layout.data_dir)
+        read = partial(list_unlogged_files, self._instance.layout.data_dir, check)
         return await self._instance.run_disk_io("unlogged files", read)
 
     async def _check_synchronous_commit(self) -> list[Finding]:
@@ -271,7 +274,8 @@ class DurabilityCheck:
         unlogged = None
         failure = []
         try:
-            unlogged = [name for (name,) in await session.fetch(FIRST_UNLOGGED_QUERY)]
+            rows = await session.fetch(FIRST_UNLOGGED_QUERY)
+            unlogged = [name for (name,) in rows if not self.is_disposable(f"{format_name(database)}.{name}")]
             state.function_findings = await state.scanner.scan(session, database)
             state.failed_scans = 0
         except HoldfastError as error:
@@ -306,5 +310,5 @@ def _describe_setting(name: str, value: str, source: str) -> Finding:
 def _describe_unlogged(database: str, names: Sequence[str]) -> list[Finding]:
     message = f'database "{database}" has unlogged tables'
     detail = f"They are empty after a failover, switchover or crash: {format_names(names)}."
-    hint = "If this is not intended, use ALTER TABLE ... SET LOGGED."
+    hint = "Use ALTER TABLE ... SET LOGGED, or name them in the policy's disposable_unlogged_tables."
     return [Finding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if names else []

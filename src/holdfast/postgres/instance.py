@@ -50,7 +50,7 @@ from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
 from holdfast.postgres.startup_sync import should_use_syncfs
 from holdfast.postgres.tablespaces import create_location, read_new_location, require_tablespaces
-from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
+from holdfast.postgres.temporary_directories import remove_stale_staging
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
 from holdfast.postgres.wal.min_recovery_point import clear_outdated_recovery_point, is_control_file_intact
@@ -376,7 +376,7 @@ class Instance:
 
     async def _clean_up_staging(self) -> None:
         with contextlib.suppress(DiskTimeoutError, OSError):
-            await self.disk.call(_CLEANUP_PURPOSE, partial(remove_stale_staging_if_present, self.layout), None)
+            await self.remove_stale_staging()
 
     @property
     def salvage_dir(self) -> Path:

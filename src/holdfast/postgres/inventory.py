@@ -1,7 +1,7 @@
 """Reading of the inventory from a primary or a standby.
 
-The queries use only catalogs and built-in functions. They run no code of a database's owner, and wait for no lock on a
-user's table.
+The queries run no code of a database's owner. Except in `check_unlogged`, they use only catalogs and built-in
+functions, and wait for no lock on a user's table.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from typing import Any, Final
 import psycopg
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.inventory import DatabaseInventory, Inventory, Tablespace
+from holdfast.core.model.inventory import DatabaseInventory, Inventory, Tablespace, UnloggedCheck
 from holdfast.core.model.quoting import format_name
 from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.catalog_files import MAX_UNLOGGED_SCAN_BYTES
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.session import APPLICATION_NAME, DATABASE, format_error
 
 INVENTORY_TIMEOUT_S = 60
@@ -47,6 +49,20 @@ SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c
 """
 FIRST_UNLOGGED_QUERY: Final = f"{_UNLOGGED_QUERY} LIMIT 1000"
 """The part of the inventory that the process of the HA loop reads, for its messages."""
+_MAX_EXAMINED: Final = 1000
+_UNLOGGED_FILES_QUERY: Final = f"""
+SELECT c.oid, c.relkind,
+       format('%s.%I', coalesce(t.relnamespace, c.relnamespace)::regnamespace, coalesce(t.relname, c.relname)),
+       pg_relation_filepath(c.oid),
+       ARRAY(SELECT pg_relation_filepath(indexrelid) FROM pg_index WHERE indrelid IN (c.oid, c.reltoastrelid)
+             UNION ALL SELECT pg_relation_filepath(c.reltoastrelid) WHERE c.reltoastrelid <> 0)
+  FROM pg_class c LEFT JOIN pg_class t ON c.relkind = 'S' AND t.relpersistence = 'u' AND t.oid = (
+       SELECT min(refobjid) FROM pg_depend WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid))
+ WHERE c.oid >= 16384 AND c.relpersistence = 'u' AND c.relkind IN ('r', 'S') LIMIT {_MAX_EXAMINED}
+"""
+"""Each table and sequence, its file, and those of its indexes and TOAST. A column's sequence has its table's name."""
+_HORIZON_QUERY: Final = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint"
+_READ_LIMITS: Final = "SET lock_timeout = '1s'; SET statement_timeout = '5s'"
 # pg_publication_namespace does not exist in PostgreSQL 14, but each of its rows depends on its publication and schema.
 _DATABASE_QUERY: Final = f"""
 SELECT json_build_object(
@@ -116,6 +132,53 @@ async def list_unlogged_relations(conninfo: str) -> list[str]:
                 relations = await fetch(FIRST_UNLOGGED_QUERY)
         names += [f"{format_name(database)}.{relation}" for (relation,) in relations]
     return names
+
+
+async def check_unlogged(conninfo: str, is_disposable: Callable[[str], bool]) -> UnloggedCheck:
+    """Find out which unlogged relations have contents. This needs a superuser, and raises `PostgresError`."""
+    async with _open(conninfo, DATABASE) as fetch:
+        ((horizon_xid,),) = await fetch(_HORIZON_QUERY)
+        databases = await fetch(UNLOGGED_DATABASES_QUERY)
+    has_contents: dict[str, bool] = {}
+    expendable: set[str] = set()
+    for database, is_open in databases:
+        prefix = format_name(database)
+        if not is_open:
+            has_contents[f"{prefix}.*"] = True
+            continue
+        async with _open(conninfo, database) as fetch:
+            await fetch(_READ_LIMITS)
+            relations = await fetch(_UNLOGGED_FILES_QUERY)
+            if len(relations) == _MAX_EXAMINED:
+                has_contents[f"{prefix}.*"] = True
+            for oid, kind, relation, file, dependent_files in relations:
+                name = f"{prefix}.{relation}"
+                expendable.update(dependent_files)
+                if is_disposable(name):
+                    expendable.add(file)
+                elif not has_contents.get(name):
+                    has_contents[name] = not await _is_empty(fetch, oid, kind, relation)
+    names = tuple(sorted(has_contents))
+    with_contents = tuple(filter(has_contents.get, names))
+    return UnloggedCheck(names, with_contents, frozenset(expendable), horizon_xid if databases else None)
+
+
+async def _is_empty(fetch: Fetch, oid: int, kind: str, name: str) -> bool:
+    """Return whether a relation is a table without rows. A large one counts as having some."""
+    if kind == "S":  # even an unused one, which PostgreSQL 15.18 can leave unreadable on the promoted standby
+        return False
+    ((heap_bytes, total_bytes),) = await fetch(f"SELECT pg_relation_size({oid:d}), pg_table_size({oid:d})")
+    if not heap_bytes or total_bytes > MAX_UNLOGGED_SCAN_BYTES:
+        return not heap_bytes
+    # A query would be planned, which can run the owner's code. COPY is not, and accepts no view. The counters show
+    # that it has read this table, whatever the name has come to mean.
+    counters = f"pg_stat_get_xact_numscans({oid:d}), pg_stat_get_xact_tuples_returned({oid:d})"
+    await fetch("BEGIN; SET LOCAL track_counts = on")
+    ((scans, rows),) = await fetch(f"SELECT {counters}")
+    await fetch(exempt(f"COPY {name} TO '/dev/null'"))
+    is_empty = await fetch(f"SELECT {counters}") == [(scans + 1, rows)]
+    await fetch("ROLLBACK")
+    return is_empty
 
 
 async def _read_database(conninfo: str, database: str) -> DatabaseInventory:

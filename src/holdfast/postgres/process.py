@@ -474,10 +474,10 @@ def read_idle_startup_process(postmaster_pid: int) -> tuple[int, str] | None:
     return None
 
 
-def is_startup_process_busy(postmaster_pid: int) -> bool:
-    """Return whether the startup process is running, or waiting for a CPU or a disk."""
+def is_startup_process_stopped(postmaster_pid: int) -> bool:
+    """Return whether a signal or a debugger has stopped the startup process."""
     pids = [pid for pid, title in read_child_titles(postmaster_pid).items() if ": startup" in title]
-    return any(state is not None and state[0] in "RD" for state in map(read_process_state, pids))
+    return any(state is not None and state[0] in "Tt" for state in map(read_process_state, pids))
 
 
 def read_runnable_ms(pid: int) -> float | None:

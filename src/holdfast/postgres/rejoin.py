@@ -12,7 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
+import struct
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,18 +26,26 @@ import structlog
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.cluster_state import Member
-from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import (
+    ConfigurationError,
+    CopyFailedError,
+    CopySpaceError,
+    HostEnvironmentError,
+    PostgresError,
+)
 from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
+from holdfast.core.model.repair import CloneResources, VolumeDemand
 from holdfast.core.model.server_view import Upstream
 from holdfast.core.model.session_options import build_options
 from holdfast.postgres import archive_slots, operator_files, volumes
-from holdfast.postgres.config import add_known_addresses, build_upstream_conninfo
+from holdfast.postgres.config import add_known_addresses, build_upstream_conninfo, get_slot_name, read_secret
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.layout import WORK_DIR, read_system_identifier
+from holdfast.postgres.layout import WORK_DIR, InstanceLayout, get_free_bytes, read_system_identifier
 from holdfast.postgres.programs import ProgramResult, run_program
+from holdfast.postgres.replication import FREE_REPLICATION_QUERY
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
-from holdfast.postgres.session import connect, is_rejection
+from holdfast.postgres.session import connect, format_error, is_rejection
 from holdfast.postgres.startup_errors import NO_SPACE, classify_log_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.unexpected_promotion import record_standby
@@ -75,6 +86,33 @@ SELECT pg_is_in_recovery(), (SELECT system_identifier::text FROM pg_control_syst
 _TABLESPACES_QUERY = """
 SELECT oid::text, pg_tablespace_location(oid) FROM pg_tablespace WHERE starts_with(pg_tablespace_location(oid), '/')
 """
+_SIZES_QUERY = r"""
+SELECT location, sum(size)::bigint FROM (
+  SELECT location, sum((pg_stat_file(concat_ws('/', path, database, file), true)).size) AS size
+    FROM (SELECT '' AS location, 'base' AS path
+          UNION ALL SELECT pg_tablespace_location(oid), format('pg_tblspc/%s/PG_%s_%s', oid,
+                           current_setting('server_version_num')::int / 10000, catalog_version_no)
+                      FROM pg_tablespace, pg_control_system() WHERE oid >= 16384) AS tablespaces,
+         LATERAL (SELECT * FROM pg_ls_dir(path, true, false) AS database WHERE database ~ '^\d+$' OFFSET 0) AS d,
+         pg_ls_dir(path || '/' || database, true, false) AS file
+   WHERE file ~ '^\d' GROUP BY location, path, database, substring(file, '^\d+') HAVING NOT bool_or(file ~ '_init$')
+) AS relations GROUP BY location
+"""
+"""The bytes that a base backup copies, by tablespace location. It omits temporary and unlogged relations."""
+_GROWTH_FACTOR = 1.1
+_MIN_WAL_BYTES = 128 * 1024 * 1024
+"""These allow for the writes during a copy, whose amount is unknown."""
+_RESERVE_BYTES = 64 * 1024 * 1024
+"""Free space at which a copy is given up, so that the running server can still write."""
+_RESERVE_INTERVAL_S = 0.02
+_SLOT_QUERY = """
+SELECT NOT active OR backend_start > now() - interval '2 s' FROM pg_get_replication_slots()
+  LEFT JOIN pg_stat_get_activity(NULL) ON pid = active_pid WHERE slot_name = %s
+"""
+"""A walreceiver whose requests fail has its slot for moments."""
+_END_QUERY = """
+SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END)::text
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +129,9 @@ BeforeRewind = Callable[
     [Instance, WalPosition, RewindSource, str, ProgressCallback], Awaitable[LostTransactionReport | WalAnalysisFailure]
 ]
 """Hook that examines divergent WAL before the data directory is modified. The string is a conninfo for the source."""
+
+Installer = Callable[[Member], Awaitable[None]]
+"""Function that replaces the files of the stopped server with a staged copy, which becomes the given member."""
 
 Seed = Callable[[Path, Path, ProgressCallback], Awaitable[bool]]
 """Alternative to pg_basebackup that creates a data directory and its WAL directory, or neither and returns False."""
@@ -285,13 +326,20 @@ async def _fetch_missing_wal(instance: Instance, source: Upstream, conninfo: str
         if state.timeline != timeline:
             raise PostgresError(f"{source.node} changed its timeline during the rewind: a clone is needed")
         for first in range(start - start % segment_bytes, state.flush_lsn, segment_bytes):
-            name = format_segment_name(timeline, Lsn(first), segment_bytes)
-            with open_atomically(instance.layout.wal_dir / name, instance.user) as file:
-                for offset in range(0, segment_bytes, _WAL_CHUNK_BYTES):
-                    size_bytes = max(0, min(_WAL_CHUNK_BYTES, state.flush_lsn - first - offset))
-                    cursor = await connection.execute(_READ_QUERY, (f"pg_wal/{name}", offset, size_bytes), binary=True)
-                    ((chunk,),) = await cursor.fetchall()
-                    await run_in_thread(file.write, chunk.ljust(_WAL_CHUNK_BYTES, b"\0"))
+            path = instance.layout.wal_dir / format_segment_name(timeline, Lsn(first), segment_bytes)
+            await _fetch_segment(instance, connection, path, state.flush_lsn - first, segment_bytes)
+
+
+async def _fetch_segment(
+    instance: Instance, connection: psycopg.AsyncConnection[tuple[Any, ...]], path: Path, end: int, segment_bytes: int
+) -> None:
+    """Copy the source's segment of the same name up to the offset ``end``, and fill the rest with zeros."""
+    with open_atomically(path, instance.user) as file:
+        for offset in range(0, segment_bytes, _WAL_CHUNK_BYTES):
+            size_bytes = max(0, min(_WAL_CHUNK_BYTES, end - offset))
+            cursor = await connection.execute(_READ_QUERY, (f"pg_wal/{path.name}", offset, size_bytes), binary=True)
+            ((chunk,),) = await cursor.fetchall()
+            await run_in_thread(file.write, chunk.ljust(_WAL_CHUNK_BYTES, b"\0"))
 
 
 async def inspect_source(instance: Instance, source: Upstream) -> RewindSource:
@@ -379,16 +427,76 @@ async def _fetch_row(
     return row
 
 
-async def clone(
-    instance: Instance, source: Upstream, member: Member, progress: ProgressCallback, seed: Seed | None
-) -> None:
-    """Replace the data directory with a base backup of ``source``. See `Server.clone`."""
-    if instance.running:
-        raise PostgresError(f"could not clone into {instance.layout.data_dir}: the server is running")
+async def check_upstream(instance: Instance, source: Upstream, *, needs_slot: bool) -> None:
+    """Connect as the walreceiver does. See `Server.check_upstream`."""
+    tls_options = build_verification_options(instance.configuration.tls.ca_file)
+    conninfo = build_upstream_conninfo(add_known_addresses(source), "holdfast_probe", instance.layout.passfile)
+    password = read_secret(instance.settings.replication_password_file, "postgres.replication_password_file")
+    conninfo = make_conninfo(conninfo, dbname="postgres", password=password, **tls_options)
+    slot = get_slot_name(instance.node)
+    try:
+        async with await connect(conninfo, major=instance.installation.major, replication="true"):
+            if not needs_slot:
+                return
+        async with await connect(conninfo, close_on_cancel=True) as connection:
+            rows = await (await connection.execute(_SLOT_QUERY, (slot,))).fetchall()
+    except psycopg.Error as error:
+        raise PostgresError(f"could not connect to {source.node}: {format_error(error)}") from error
+    if rows != [(True,)]:
+        raise PostgresError(f'replication slot "{slot}" on {source.node} is {"in use" if rows else "missing"}')
+
+
+async def measure_clone(instance: Instance, source: Upstream) -> CloneResources:
+    """Measure the source and the local volumes. Raises PostgresError."""
+    if not instance.running:  # otherwise its start has done that
+        await instance.remove_stale_staging()
+    async with (
+        _authorize_source(instance, source) as conninfo,
+        _connect_to_source(instance, source, conninfo) as connection,
+    ):
+        free_replication = dict(await (await connection.execute(FREE_REPLICATION_QUERY)).fetchall())
+        sizes = dict(await (await connection.execute(_SIZES_QUERY)).fetchall())
+    try:
+        return CloneResources(free_replication, await run_in_thread(_compute_demands, instance.layout, sizes))
+    except OSError as error:
+        raise PostgresError(f"could not measure the free space: {error}") from error
+
+
+def _compute_demands(layout: InstanceLayout, sizes: dict[str, int]) -> tuple[VolumeDemand, ...]:
+    """Add up the parts of a copy by file system. ``sizes`` is the result of `_SIZES_QUERY`. Blocks."""
+    parts = []
+    for location, size_bytes in sizes.items():
+        directory = Path(location) if location.startswith("/") else layout.staging_dir
+        parts.append((directory, round(size_bytes * _GROWTH_FACTOR)))
+    parts.append((layout.wal_dir, _MIN_WAL_BYTES))
+    paths: dict[int, Path] = {}
+    needed_bytes: Counter[Path] = Counter()
+    for directory, size_bytes in parts:
+        existing = next(filter(os.path.exists, (directory, *directory.parents)))
+        needed_bytes[paths.setdefault(existing.stat().st_dev, existing)] += size_bytes
+    return tuple(VolumeDemand(str(path), size_bytes, get_free_bytes(path)) for path, size_bytes in needed_bytes.items())
+
+
+@contextlib.asynccontextmanager
+async def stage_clone(
+    instance: Instance, source: Upstream, progress: ProgressCallback, seed: Seed | None
+) -> AsyncIterator[Installer]:
+    """Copy ``source`` beside the present files. See `Server.stage_clone`."""
     layout = instance.layout
-    await instance.kill_orphans()
+    was_running = instance.running
     layout.prepare()
     progress("waiting for a checkpoint on the source", None)
+    directories: list[Path] = []
+
+    async def install(member: Member) -> None:
+        try:
+            await _install_staged(instance, source if was_running else None, staged, member, progress)
+        except (PostgresError, OSError) as error:
+            raise CopyFailedError(f"could not install the copy of {source.node}: {error}") from error
+        finally:
+            await instance.inspect_data_dir()
+        _log.info("cloned", node=instance.node, source=source.node, incarnation=member.incarnation)
+
     try:
         await instance.remove_stale_staging()
         await run_in_thread(common_segments.discard, layout)  # left by an interrupted rewind
@@ -399,60 +507,127 @@ async def clone(
             )
         if path_exists(layout.incomplete_marker):
             await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
-        async with instance.prevent_postmaster_start():
-            await _install_base_backup(instance, source, member, progress, seed)
-        await run_in_thread(remove_durably, layout.rewound_marker)
+        async with _keep_reserve(layout, directories) if was_running else contextlib.nullcontext():
+            staged = await _stage_base_backup(instance, source, progress, seed, directories)
+        yield install
     except OSError as error:
         raise HostEnvironmentError(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
-    _log.info("cloned", node=instance.node, source=source.node, incarnation=member.incarnation)
+    finally:
+        await run_in_thread(volumes.discard_staging, layout, directories)
 
 
-async def _install_base_backup(
-    instance: Instance, source: Upstream, member: Member, progress: ProgressCallback, seed: Seed | None
-) -> None:
-    """Take a base backup into a staging directory, then install it."""
+@contextlib.asynccontextmanager
+async def _keep_reserve(layout: InstanceLayout, directories: list[Path]) -> AsyncIterator[None]:
+    """End the block with `CopySpaceError` before it fills a volume. No estimate covers the logs and WAL of a copy."""
+    limit = asyncio.timeout(None)
+
+    def find_full_volume() -> Path | None:
+        existing = filter(os.path.exists, (layout.data_dir, *directories))
+        return next((path for path in existing if get_free_bytes(path) < _RESERVE_BYTES), None)
+
+    async def watch() -> Path:
+        wait = Wait(None, poll_s=_RESERVE_INTERVAL_S)
+        while (path := await asyncio.to_thread(find_full_volume)) is None:
+            await wait.pause()
+        limit.reschedule(0)
+        return path
+
+    try:
+        async with limit:
+            watcher = asyncio.create_task(watch())
+            try:
+                yield
+            finally:
+                watcher.cancel()
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise CopySpaceError(
+            f'the copy was stopped before it filled the file system of "{watcher.result()}". Enlarge that, or remove '
+            "large files such as logs from the source's data directory"
+        ) from None
+
+
+async def _stage_base_backup(
+    instance: Instance, source: Upstream, progress: ProgressCallback, seed: Seed | None, directories: list[Path]
+) -> Volumes:
+    """Take a base backup into the staging directories. The volumes that get one are added to ``directories``."""
     layout = instance.layout
     local_volumes = await run_in_thread(volumes.find_volumes, layout)
     target_volumes = Volumes(local_volumes.system_identifier, local_volumes.wal, {})
     locations = {}
     try:
-        try:
-            async with _authorize_source(instance, source) as conninfo:
-                async with _connect_to_source(instance, source, conninfo) as connection:
-                    identifier = (await _fetch_row(connection, _SOURCE_STATE_QUERY))[1]
-                    locations = dict(await (await connection.execute(_TABLESPACES_QUERY)).fetchall())
-                    source_major = connection.info.server_version // 10000
-                _require_same_cluster(instance, identifier)
-                await instance.select_programs(source_major)
-                owned = local_volumes.tablespaces if local_volumes.system_identifier in (None, identifier) else {}
-                paths = {
-                    oid: await run_in_thread(owned.get(oid, Path(location_path)).resolve)
-                    for oid, location_path in locations.items()
-                }
-                target_volumes = Volumes(identifier, local_volumes.wal, paths)
-                await _claim_volumes(instance, source, conninfo, target_volumes, list(owned.values()))
-        except PostgresError:
-            if local_volumes.tablespaces or locations:
-                raise
-            # Without tablespaces, a replication connection is sufficient.
-            await _claim_volumes(instance, source, "", target_volumes, [])
-        wal_dir = volumes.get_staging_dir(target_volumes.wal) if target_volumes.wal else layout.staging_dir / "pg_wal"
-        options = [f"--waldir={wal_dir}"] if target_volumes.wal else []
-        for oid, location in locations.items():
-            pair = (location, str(volumes.get_staging_dir(target_volumes.tablespaces[oid])))
-            options += ["-T", "=".join(path.replace("=", "\\=") for path in pair)]
-        if seed is None or locations or not await seed(layout.staging_dir, wal_dir, progress):
-            await _run_basebackup(instance, source, target_volumes, options, progress)
-        target_volumes = replace(target_volumes, system_identifier=read_system_identifier(layout.staging_dir))
-        _require_same_cluster(instance, target_volumes.system_identifier)
-        # The source's version is not yet known if it accepts replication connections only.
-        await instance.select_programs(replace(layout, data_dir=layout.staging_dir).read_major_version())
+        async with _authorize_source(instance, source) as conninfo:
+            async with _connect_to_source(instance, source, conninfo) as connection:
+                identifier = (await _fetch_row(connection, _SOURCE_STATE_QUERY))[1]
+                locations = dict(await (await connection.execute(_TABLESPACES_QUERY)).fetchall())
+                source_major = connection.info.server_version // 10000
+            _require_same_cluster(instance, identifier)
+            await instance.select_programs(source_major)
+            owned = local_volumes.tablespaces if local_volumes.system_identifier in (None, identifier) else {}
+            paths = {
+                oid: await run_in_thread(owned.get(oid, Path(location_path)).resolve)
+                for oid, location_path in locations.items()
+            }
+            target_volumes = Volumes(identifier, local_volumes.wal, paths)
+            directories += target_volumes.paths
+            await _claim_volumes(instance, source, conninfo, target_volumes, list(owned.values()))
+    except PostgresError:
+        if local_volumes.tablespaces or locations:
+            raise
+        # Without tablespaces, a replication connection is sufficient.
+        await _claim_volumes(instance, source, "", target_volumes, [])
+    wal_dir = volumes.get_staging_dir(target_volumes.wal) if target_volumes.wal else layout.staging_dir / "pg_wal"
+    options = [f"--waldir={wal_dir}"] if target_volumes.wal else []
+    for oid, location in locations.items():
+        pair = (location, str(volumes.get_staging_dir(target_volumes.tablespaces[oid])))
+        options += ["-T", "=".join(path.replace("=", "\\=") for path in pair)]
+    if seed is None or locations or not await seed(layout.staging_dir, wal_dir, progress):
+        await _run_basebackup(instance, source, target_volumes, options, progress)
+    target_volumes = replace(target_volumes, system_identifier=read_system_identifier(layout.staging_dir))
+    _require_same_cluster(instance, target_volumes.system_identifier)
+    # The source's version is not yet known if it accepts replication connections only.
+    await instance.select_programs(replace(layout, data_dir=layout.staging_dir).read_major_version())
+    return target_volumes
+
+
+async def _install_staged(
+    instance: Instance, source: Upstream | None, staged: Volumes, member: Member, progress: ProgressCallback
+) -> None:
+    """Replace the files of the stopped server. With ``source``, the copy first gets the WAL that it lacks."""
+    layout = instance.layout
+    await instance.kill_orphans()
+    async with instance.prevent_postmaster_start():
+        if source is not None:
+            progress("copying the WAL that was written meanwhile", None)
+            await _extend_staged_wal(instance, source)
         layout.set_incarnation(member.incarnation, layout.staging_dir)
         progress("installing the base backup", 1.0)
         await instance.kill_processes(layout.data_dir, None)
-        await run_in_thread(volumes.install_staged, layout, target_volumes, instance.installation.major, b"clone\n")
-    finally:
-        await run_in_thread(volumes.discard_staging, layout, target_volumes.paths)
+        await run_in_thread(volumes.install_staged, layout, staged, instance.installation.major, b"clone\n")
+    await run_in_thread(remove_durably, layout.rewound_marker)
+
+
+async def _extend_staged_wal(instance: Instance, source: Upstream) -> None:
+    """Copy the WAL after the end of the base backup. The old server has advanced the node's slot beyond that."""
+    wal_dir = instance.layout.staging_dir / "pg_wal"
+    last = await run_in_thread(lambda: max(wal_dir.glob("?" * 24)))
+    segment_bytes = last.stat().st_size
+    timeline, high, low = struct.unpack(">III", bytes.fromhex(last.name))
+    start = (high << 32) + low * segment_bytes
+    async with (
+        _authorize_source(instance, source) as conninfo,
+        _connect_to_source(instance, source, conninfo) as connection,
+    ):
+        end_lsn = Lsn.parse((await _fetch_row(connection, _END_QUERY))[0])
+        for first in range(start, end_lsn, segment_bytes):
+            path = wal_dir / format_segment_name(timeline, Lsn(first), segment_bytes)
+            try:
+                await _fetch_segment(instance, connection, path, end_lsn - first, segment_bytes)
+            except psycopg.errors.UndefinedFile:
+                # A backup from the repository has no manifest. Its last segment is complete, and may be only there.
+                if path != last or path_exists(wal_dir.with_name("backup_manifest")):
+                    raise
 
 
 async def _claim_volumes(
@@ -489,9 +664,9 @@ async def _run_basebackup(
     if fault is not None and NO_SPACE.search(result.combined_output):
         if path_exists(layout.incomplete_marker):  # free the space that a failed rewind left unusable
             await run_in_thread(volumes.discard_contents, layout, target_volumes, instance.installation.major)
-        raise fault
+        raise CopySpaceError(str(fault))
     cause = next((line for line in result.stderr.splitlines() if "error:" in line), result.last_error)
-    raise PostgresError(f"pg_basebackup from {source.node} failed: {cause}")
+    raise CopyFailedError(f"pg_basebackup from {source.node} failed: {cause}")
 
 
 def _require_same_cluster(instance: Instance, new: str | None) -> None:

@@ -64,10 +64,10 @@ _TERMINATE_LOGICAL_WALSENDERS_QUERY = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_get_wal_senders()
  WHERE pid IN (SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical')
 """
-_FREE_REPLICATION_QUERY = """
+FREE_REPLICATION_QUERY = """
 SELECT name, current_setting(name)::int - used
-  FROM (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots)),
-               ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))) AS limits (name, used)
+  FROM (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_get_replication_slots())),
+               ('max_wal_senders', (SELECT count(*) FROM pg_stat_get_wal_senders()))) AS limits (name, used)
 """
 _WALSENDERS_QUERY = """
 SELECT s.slot_name, s.active_pid, r.reply_time::text
@@ -339,7 +339,7 @@ async def ensure_slots(instance: Instance, nodes: Collection[str]) -> None:
 
 
 async def count_free_replication(instance: Instance) -> dict[str, int]:
-    return {name: int(free) for name, free in await instance.get_session("slots").fetch(_FREE_REPLICATION_QUERY)}
+    return {name: int(free) for name, free in await instance.get_session("slots").fetch(FREE_REPLICATION_QUERY)}
 
 
 async def advance_slots(instance: Instance, flushed: Mapping[str, Lsn]) -> None:

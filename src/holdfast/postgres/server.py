@@ -22,7 +22,7 @@ from holdfast.core.model.findings import ServerSample
 from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_health import ActivityStats, HostResources
-from holdfast.core.model.repair import LoginError
+from holdfast.core.model.repair import CloneResources, LoginError
 from holdfast.core.model.server_view import (
     ABSENT_SERVER,
     RESTART_REQUESTED,
@@ -36,19 +36,20 @@ from holdfast.postgres import activity_stats, bootstrap, login_check, rejoin, re
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.crashes import CrashMonitor, is_crashed_primary
 from holdfast.postgres.durability import DurabilityCheck
-from holdfast.postgres.health import sample_health
+from holdfast.postgres.health import read_recovery_state, sample_health
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.overrides import find_restart_reason
 from holdfast.postgres.poll import ServerPoll, build_server_view, find_wal_position, poll_server
 from holdfast.postgres.process import (
-    is_startup_process_busy,
+    is_startup_process_stopped,
     read_idle_startup_process,
     read_runnable_ms,
     read_timeslice_counts,
 )
 from holdfast.postgres.role_repair import RoleManager
+from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.postgres.unexpected_promotion import record_foreign_wal
 from holdfast.system.cpu_wait import CpuWaitMeter
@@ -287,10 +288,19 @@ class Server:
         """Return the error with which a new login ends, if any. Raises PostgresError without an answer."""
         return await login_check.try_login(self.instance, database)
 
-    async def is_replay_busy(self) -> bool:
-        """Return whether the startup process is working, even if it completes no WAL record."""
+    async def is_replay_idle(self) -> bool:
+        """Return whether the startup process is known to wait for WAL, or to be stuck for no legitimate reason."""
         pid = self.instance.postmaster_pid
-        return pid is not None and await asyncio.to_thread(is_startup_process_busy, pid)
+        with contextlib.suppress(PostgresError):
+            recovery = await read_recovery_state(self.instance.get_session("activity", settings=NO_LOCK_WAIT))
+            if pid is not None and recovery is not None and not recovery.paused:
+                is_waiting = recovery.awaits_wal or recovery.wait_event.startswith("LWLock/")
+                return is_waiting or await asyncio.to_thread(is_startup_process_stopped, pid)
+        return False
+
+    async def check_upstream(self, source: Upstream, *, needs_slot: bool) -> None:
+        """Raise `PostgresError` unless a replication connection works and, with ``needs_slot``, the slot is free."""
+        await rejoin.check_upstream(self.instance, source, needs_slot=needs_slot)
 
     async def find_end_of_wal(self) -> WalPosition:
         """Flush the WAL of the stopped server and return the position at which crash recovery would end.
@@ -495,13 +505,31 @@ class Server:
     async def clone(self, source: Upstream, member: Member, progress: rejoin.ProgressCallback) -> None:
         """Replace the data directory with a base backup of ``source`` that has the incarnation of ``member``.
 
-        The old directory is kept until the new one is complete. Raises PostgresError, HostEnvironmentError (disk full)
+        The old directory is kept until the new one is complete. Raises like `stage_clone`.
+        """
+        instance = self.instance
+        if instance.running:
+            raise PostgresError(f"could not clone into {instance.layout.data_dir}: the server is running")
+        try:
+            await instance.kill_orphans()
+            async with instance.prevent_postmaster_start(), self.stage_clone(source, progress) as install:
+                await install(member)
+        finally:
+            await instance.inspect_data_dir()
+
+    def stage_clone(
+        self, source: Upstream, progress: rejoin.ProgressCallback
+    ) -> contextlib.AbstractAsyncContextManager[rejoin.Installer]:
+        """Take a base backup while the server may run, and remove what is left of it after the block.
+
+        The server must not be started meanwhile. Raises CopyFailedError, another PostgresError, HostEnvironmentError
         or ConfigurationError (the directory belongs to another cluster).
         """
-        try:
-            await rejoin.clone(self.instance, source, member, progress, self.seed)
-        finally:
-            await self.instance.inspect_data_dir()
+        return rejoin.stage_clone(self.instance, source, progress, self.seed)
+
+    async def measure_clone(self, source: Upstream) -> CloneResources:
+        """Measure what a base backup of ``source`` needs, and what is free. Raises PostgresError."""
+        return await rejoin.measure_clone(self.instance, source)
 
     async def close(self) -> None:
         """Close the agent's connections and leave the server running."""

@@ -15,13 +15,9 @@ _PROGRAMS = ("initdb", "pg_", "postgres", "pgbackrest")
 
 def remove_stale_staging(layout: InstanceLayout) -> None:
     """Kill any initdb, pg_basebackup or pgBackRest that is still writing, and remove the directories."""
-    kill_programs_in(layout.agent_dir)
-    discard_staging(layout)
-
-
-def remove_stale_staging_if_present(layout: InstanceLayout) -> None:
     if any(path_exists(path) for path in list_work_directories(layout)):
-        remove_stale_staging(layout)
+        kill_programs_in(layout.agent_dir)
+        discard_staging(layout)
 
 
 def kill_programs_in(directory: Path) -> None:

@@ -231,7 +231,10 @@ def remove_entry(path: Path) -> None:
 
 
 def install_staged(layout: InstanceLayout, volumes: Volumes, major: int, marker: bytes) -> None:
-    """Replace the server's files with the staged ones. If interrupted, `incomplete_marker` remains with `marker`."""
+    """Replace the server's files with the staged ones. If interrupted, `incomplete_marker` remains with `marker`.
+
+    If an old file cannot be moved, all of them are put back.
+    """
     staging = layout.staging_dir
     for link in (staging / "pg_wal", *list_entries(staging / "pg_tblspc")):
         if is_symlink(link) and (target := link.readlink()).parent.name == WORK_DIR:
@@ -239,29 +242,45 @@ def install_staged(layout: InstanceLayout, volumes: Volumes, major: int, marker:
             if target.parents[1] != layout.wal_dir:
                 link.symlink_to(target.parents[1])
             sync_directory(link.parent)
+    make_directory(layout.data_dir, layout.owner)
+    remove_shared_memory(find_orphaned_shared_memory(layout.data_dir))
+    was_complete = layout.is_complete()
     write_durably(layout.incomplete_marker, marker, layout.owner)
     record_volumes(layout, volumes)
-    for directory, pattern in volumes.build_entry_patterns(major).items():
-        old = [entry for entry in list_entries(directory) if pattern.fullmatch(entry.name)]
-        _swap_entries(directory, old, get_staging_dir(directory), directory / WORK_DIR / "retired")
-    make_directory(layout.data_dir, layout.owner)
+    retired: dict[Path, Path] = {}
+    try:
+        for entry, destination in _plan_retirement(layout, volumes, major).items():
+            destination.parent.mkdir(mode=0o700, exist_ok=True)
+            retired[entry] = entry.rename(destination)
+    except OSError:
+        for entry, destination in retired.items():
+            destination.rename(entry)
+            sync_directory(entry.parent)
+        if was_complete:
+            remove_durably(layout.incomplete_marker)
+        raise
+    for directory in volumes.paths:
+        merge_missing(get_staging_dir(directory), directory)
     if layout.owner is not None:
         os.chown(layout.data_dir, layout.owner.uid, layout.owner.gid)
     shutil.copymode(staging, layout.data_dir)
-    remove_shared_memory(find_orphaned_shared_memory(layout.data_dir))
-    copied = {name for name in CONFIGURATION_FILES if path_exists(staging / name)}
-    entries = [entry for entry in list_entries(layout.data_dir) if entry != volumes.wal]
-    old = [entry for entry in entries if DATA_ENTRY.fullmatch(entry.name) or entry.name in copied]
-    _swap_entries(layout.data_dir, old, staging, layout.retired_dir)
+    merge_missing(staging, layout.data_dir)
     remove_durably(layout.standby_record)
     remove_durably(layout.incomplete_marker)
 
 
-def _swap_entries(directory: Path, old: Iterable[Path], staging: Path, retired: Path) -> None:
-    retired.mkdir(mode=0o700)
-    for entry in old:
-        entry.rename(retired / entry.name)
-    merge_missing(staging, directory)
+def _plan_retirement(layout: InstanceLayout, volumes: Volumes, major: int) -> dict[Path, Path]:
+    """Return the place to which each entry of the old server is moved."""
+    moves = {}
+    for directory, pattern in volumes.build_entry_patterns(major).items():
+        for entry in list_entries(directory):
+            if pattern.fullmatch(entry.name):
+                moves[entry] = directory / WORK_DIR / "retired" / entry.name
+    copied = {name for name in CONFIGURATION_FILES if path_exists(layout.staging_dir / name)}
+    for entry in list_entries(layout.data_dir):
+        if entry != volumes.wal and (DATA_ENTRY.fullmatch(entry.name) or entry.name in copied):
+            moves[entry] = layout.retired_dir / entry.name
+    return moves
 
 
 def is_extension_data(directory: Path) -> bool:

@@ -65,11 +65,13 @@ async def test_standbys_create_directories_or_name_the_fix_and_never_hide_a_volu
     host.run("until grep -q big /var/lib/holdfast/data.holdfast/mounts.json; do sleep 0.2; done")
     host.run("umount --lazy /var/big && chown postgres /var/big")
     await wait_for_finding(cluster, "n3", '"/var/big/space" is missing or empty')
-    reinit = await cluster.holdfast("node", "reinit", "n3", "--no-wait")
-    assert reinit.returncode == 0, reinit.stderr
-    await wait_for_finding(cluster, "n3", 'Mount it at "/var/big"')
+    reinit = await cluster.holdfast("node", "reinit", "n3")
+    assert reinit.returncode != 0
+    assert 'Mount it at "/var/big"' in " ".join(reinit.stderr.split())
     assert host.run("ls -A /var/big") == ""
     host.run(f"rm -r /var/disk/space/* && {mount}")
+    reinit = await cluster.holdfast("node", "reinit", "n3")
+    assert reinit.returncode == 0, reinit.stderr
     await wait_for_table(cluster, "big", "n3")
 
 

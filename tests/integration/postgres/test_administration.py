@@ -272,7 +272,7 @@ async def test_probe_uses_known_keys_until_the_salt_changes(lab: Lab) -> None:
         assert primary.roles.get_keys("holdfast_replication", "another") is None
         for failures in (0, 1, 1):
             assert await probe.check_new_connection(record)
-            assert not probe.is_rejected
+            assert await probe.check_existing_connection(record)
             if failures:
                 await lab.until_log("a", "authentication failed")
             assert lab.server_log("a").count("authentication failed") == failures

@@ -108,7 +108,7 @@ async def test_opt_outs_in_catalogs_are_warnings_unless_they_apply_to_all_sessio
         'database "postgres" has unlogged tables': Severity.WARNING,
     }
     await lab.execute("a", "CREATE UNLOGGED TABLE newer (n int); REVOKE CONNECT ON DATABASE postgres FROM PUBLIC")
-    assert await primary.durability.list_unlogged_tables() == ["postgres.public.cache", "postgres.public.newer"]
+    assert (await primary.durability.check_unlogged()).names == ("postgres.public.cache", "postgres.public.newer")
 
 
 async def test_pg_receivewal_under_name_of_synchronous_standby_raises_alarm(lab: Lab, tmp_path: Path) -> None:

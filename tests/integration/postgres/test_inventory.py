@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.model.inventory import Tablespace
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.inventory import Tablespace, UnloggedCheck
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
@@ -67,7 +68,52 @@ async def test_stopped_server_lists_only_unlogged_files_with_contents(lab: Lab) 
     session = await lab.connect("a")
     await session.execute("BEGIN; CREATE UNLOGGED TABLE uncommitted AS SELECT 1")
     await server.stop_writing(60_000, lambda: None)
-    assert await server.durability.list_unlogged_files() == list(paths)
+    assert await server.durability.list_unlogged_files(UnloggedCheck()) == list(paths)
+
+
+HOSTILE_INDEX = """
+CREATE FUNCTION public.trap() RETURNS int IMMUTABLE LANGUAGE plpgsql AS
+  $$ BEGIN IF current_setting('application_name') LIKE 'holdfast%' THEN RAISE 'it ran'; END IF; RETURN 1; END $$;
+CREATE INDEX ON emptied ((n + public.trap()));
+ALTER TABLE emptied ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY
+"""
+
+
+async def test_unlogged_check_tells_deleted_and_disposable_rows_from_those_that_would_be_lost(lab: Lab) -> None:
+    server = await lab.primary()
+    server.durability.is_disposable = DEFAULT_POLICY.with_changes(
+        {"disposable_unlogged_tables": "postgres.public.cache_*"}
+    ).is_disposable
+    long_value = "(SELECT string_agg(md5(i::text), '') FROM generate_series(1, 1000) i)"
+    for name in ("emptied", "refilled", "full_", "cache_1"):
+        await lab.execute("a", f"CREATE UNLOGGED TABLE {name} (n int PRIMARY KEY, t text)")
+        await lab.execute("a", f"INSERT INTO {name} VALUES (1, {long_value})")
+    await lab.execute("a", "ALTER TABLE cache_1 ADD id serial; DELETE FROM emptied; DELETE FROM refilled")
+    await lab.execute("a", f"SET application_name = test; {HOSTILE_INDEX}")
+    check = await server.durability.check_unlogged()
+    assert check.names == ("postgres.public.emptied", "postgres.public.full_", "postgres.public.refilled")
+    assert check.with_contents == ("postgres.public.full_",)
+
+    await lab.execute("a", "DROP TABLE full_")
+    session = await lab.connect("a")
+    await session.execute("BEGIN; INSERT INTO refilled VALUES (2)")
+    await lab.execute(
+        "a", f"SET application_name = test; INSERT INTO emptied VALUES (3, {long_value}); DELETE FROM emptied"
+    )
+    check = await server.durability.check_unlogged()
+    assert check.with_contents == ()
+    await session.execute("COMMIT")
+    [paths] = await lab.execute("a", "SELECT pg_relation_filepath('refilled')")
+    await server.stop_writing(60_000, lambda: None)
+    assert await server.durability.list_unlogged_files(check) == list(paths)
+
+
+async def test_sequence_of_an_empty_unlogged_table_counts_as_contents(lab: Lab) -> None:
+    if lab.installation.major < 15:
+        pytest.skip("not applicable: all sequences are logged")
+    server = await lab.primary()
+    await lab.execute("a", "CREATE UNLOGGED TABLE jobs (id serial)")
+    assert (await server.durability.check_unlogged()).with_contents == ("postgres.public.jobs",)
 
 
 async def test_installed_extensions_are_found(lab: Lab) -> None:

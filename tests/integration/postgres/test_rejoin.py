@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from holdfast.core.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
-from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import ConfigurationError, CopyFailedError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.server_view import ServerStatus
@@ -280,7 +280,7 @@ async def test_clone_on_full_disk_removes_only_incomplete_data_directory(lab: La
     full.write_text("#!/bin/sh\necho 'pg_basebackup: error: could not write: No space left on device' >&2\nexit 1\n")
     full.chmod(0o755)
     old.instance.installation = replace(old.instance.installation, bin_dir=programs)
-    with pytest.raises(HostEnvironmentError, match="is full"):
+    with pytest.raises(CopyFailedError, match="is full"):
         await old.clone(lab.upstream("b"), Member("a", new_incarnation()), ignore_progress)
     assert (lab.data_dir("a") / "base").exists() is not is_half_done
 
@@ -307,6 +307,77 @@ async def test_rewind_and_clone_report_unreachable_source(lab: Lab) -> None:
     with pytest.raises(PostgresError, match="pg_basebackup from b failed"):
         await server.clone(lab.upstream("b"), Member("a", new_incarnation()), ignore_progress)
     assert (await server.poll()).status is ServerStatus.STOPPED
+
+
+async def test_copy_beside_a_running_standby_gets_the_wal_that_the_old_files_had(lab: Lab) -> None:
+    await lab.primary("a")
+    standby, _ = await lab.standby("b")
+    member = Member("b", new_incarnation())
+    async with standby.stage_clone(lab.upstream("a"), ignore_progress) as install:
+        assert (await standby.poll()).streaming
+        await lab.execute("a", "CREATE TABLE later AS SELECT 1; SELECT pg_switch_wal()")
+        await lab.execute("a", "INSERT INTO later VALUES (2)")
+        await standby.stop("immediate", 10_000)
+        old_end = await standby.find_end_of_wal()
+        await install(member)
+    assert standby.read_incarnation() == member.incarnation
+    await standby.start(standby=True)
+    await lab.until(standby, lambda view: view.status is ServerStatus.STANDBY and (view.replay_lsn or 0) >= old_end.lsn)
+    assert await lab.execute("b", "SELECT count(*) FROM later") == [(2,)]
+
+
+async def test_copy_is_stopped_before_it_fills_the_volume_of_a_running_server(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await lab.primary("a")
+    standby, _ = await lab.standby("b")
+    staging_dir = standby.instance.layout.staging_dir
+    monkeypatch.setattr("holdfast.postgres.rejoin.get_free_bytes", lambda path: 0 if staging_dir.exists() else 1 << 40)
+    with pytest.raises(CopyFailedError, match="before it filled"):
+        await standby.stage_clone(lab.upstream("a"), ignore_progress).__aenter__()
+    assert not staging_dir.exists()
+    assert (await standby.poll()).status is ServerStatus.STANDBY
+
+
+async def test_old_files_are_put_back_if_one_cannot_be_moved(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    await lab.primary("a")
+    standby, member = await lab.standby("b")
+    await standby.stop("fast", 10_000)
+    rename = Path.rename
+
+    def fail_for_one(path: Path, target: Path) -> Path:
+        if path == lab.data_dir("b") / "pg_xact":
+            raise PermissionError("immutable")
+        return rename(path, target)
+
+    monkeypatch.setattr(Path, "rename", fail_for_one)
+    with pytest.raises(CopyFailedError, match="immutable"):
+        await standby.clone(lab.upstream("a"), Member("b", new_incarnation()), ignore_progress)
+    assert standby.read_incarnation() == member.incarnation
+    await lab.join(standby, "a", member)
+
+
+async def test_checks_before_a_repair_see_the_senders_the_slot_and_the_size(lab: Lab) -> None:
+    await lab.primary("a")
+    standby, _ = await lab.standby("b")
+    source = lab.upstream("a")
+    (before,) = (await standby.measure_clone(source)).volumes
+    rows = "AS SELECT repeat('x', 1000) FROM generate_series(1, 10000)"
+    await lab.execute("a", f"CREATE TABLE copied {rows}; CREATE UNLOGGED TABLE omitted {rows}")
+    resources = await standby.measure_clone(source)
+    assert 10e6 < resources.volumes[0].needed_bytes - before.needed_bytes < 20e6
+    await standby.check_upstream(source, needs_slot=False)
+
+    await lab.execute("b", "SELECT pg_wal_replay_pause()")
+    assert not await standby.is_replay_idle()
+    await standby.stop("fast", 10_000)
+    await standby.check_upstream(source, needs_slot=True)
+    await lab.execute("a", "SELECT pg_drop_replication_slot('holdfast_b')")
+    with pytest.raises(PostgresError, match="is missing"):
+        await standby.check_upstream(source, needs_slot=True)
+    await lab.execute("a", "ALTER ROLE holdfast_replication NOREPLICATION")
+    with pytest.raises(PostgresError, match="could not connect to a"):
+        await standby.check_upstream(source, needs_slot=False)
 
 
 async def test_cancelled_clone_leaves_no_files_or_processes(lab: Lab) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.cluster_state import Member
-from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, CopyFailedError, HostEnvironmentError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import operator_files, volumes
 from holdfast.postgres.exemption import exempt
@@ -67,8 +67,8 @@ async def test_clone_keeps_links_and_foreign_files_after_interruption_and_data_l
     assert files.pop(0).exists()
     assert not stale.exists()
     with monkeypatch.context() as interrupted:
-        interrupted.setattr(volumes, "remove_shared_memory", lambda _: (lab.root / "missing").stat())
-        with pytest.raises(HostEnvironmentError, match="missing"):
+        interrupted.setattr(volumes, "merge_missing", lambda source, target: (lab.root / "missing").stat())
+        with pytest.raises(CopyFailedError, match="missing"):
             await clone(lab, standby)
     assert (await standby.poll()).status is ServerStatus.ABSENT
     shutil.rmtree(lab.root / "b/real")

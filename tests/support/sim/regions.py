@@ -16,7 +16,7 @@ from unittest import mock
 
 from holdfast.agent.region import RegionMonitor
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.cluster_state import ClusterState, Member
+from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.region import REGION_SLOT_NODE, RegionReport, build_standby_state
 from holdfast.core.model.server_view import ServerStatus, Upstream
@@ -75,16 +75,16 @@ class PairChecker(InvariantChecker):
 
 class _Server(SimulatedServer):
     listed: set[int]
+    source_statuses: tuple[ServerStatus, ...] = (ServerStatus.PRIMARY, ServerStatus.STANDBY)
 
     async def rewind(self, source: Upstream, local_end: WalPosition, progress: Progress) -> None:
         self.source_statuses = (ServerStatus.PRIMARY,)
-        await self._get_source_directory(source)
-        self.listed.update(self.postgres.directory.writes if self.postgres.directory else ())
-        await super().rewind(source, local_end, progress)
-
-    async def clone(self, source: Upstream, member: Member, progress: Progress) -> None:
-        self.source_statuses = (ServerStatus.PRIMARY, ServerStatus.STANDBY)
-        await super().clone(source, member, progress)
+        try:
+            await self._get_source_directory(source)
+            self.listed.update(self.postgres.directory.writes if self.postgres.directory else ())
+            await super().rewind(source, local_end, progress)
+        finally:
+            del self.source_statuses
 
 
 class _Factory(ComponentFactory):

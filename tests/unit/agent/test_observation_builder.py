@@ -15,6 +15,7 @@ from holdfast.core.model.repair import Symptom
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, PeerState
+from holdfast.ha.repair_ladder import RepairEvidence
 from holdfast.ha.rules import NODE_RULES
 from tests.support.ha.builders import (
     BOTH,
@@ -50,6 +51,7 @@ def poll(server: ServerView, now_ms: int = NOW_MS, peers: dict[str, PeerState] |
         nodes={"n1": LEADER},
         peers=peers or {},
         probe=SqlProbeState(),
+        repair_evidence=RepairEvidence(is_replay_idle=True),
     )
 
 

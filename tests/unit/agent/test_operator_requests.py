@@ -20,6 +20,7 @@ from holdfast.agent.zones import ZoneService
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, ClientBackend
+from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.rehearsal import RehearsalFailure
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.event_log import EventLog
@@ -168,7 +169,7 @@ async def test_switchover_needs_each_loss_to_be_accepted(
     features = FeatureHooks(
         list_slots_not_ready=AsyncMock(return_value=["feed is not ready"]),
         list_logical_slots=AsyncMock(return_value=["feed"]),
-        list_unlogged_tables=AsyncMock(return_value=["cache"]),
+        check_unlogged=AsyncMock(return_value=UnloggedCheck(with_contents=("cache",))),
     )
     local = stale_control(dcs, "n1", leading(), features)
     paired = stale_control(dcs, "n1", leader(), features)
@@ -211,7 +212,7 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
     assert revision is not None
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(o.cluster_state, revision)
-    features = FeatureHooks(list_unlogged_tables=AsyncMock(return_value=tables))
+    features = FeatureHooks(check_unlogged=AsyncMock(side_effect=lambda: UnloggedCheck(with_contents=tuple(tables))))
     control = ClusterControl(
         server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o, lambda: report(N1), features
     )
@@ -221,6 +222,21 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
         started, message = await control.switchover(None, force=force)
     assert started is force
     assert ("would empty unlogged tables" in message) is not force
+
+
+@pytest.mark.parametrize(("failed_holds", "is_started"), [(2, True), (3, False)])
+async def test_unlogged_row_that_comes_and_goes_costs_only_another_hold(
+    dcs: MemoryDcs, failed_holds: int, is_started: bool
+) -> None:
+    empty = UnloggedCheck(("locks",), horizon_xid=1)
+    used = replace(empty, with_contents=("locks",))
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    cache.update_cluster_state(make_state(), await dcs.put(KEYS.cluster_state, make_state().to_json()))
+    features = FeatureHooks(check_unlogged=AsyncMock(side_effect=[used, empty, used, *[used] * failed_holds, empty]))
+    control = ClusterControl(
+        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
+    )
+    assert (await control.switchover(None))[0] is is_started
 
 
 @pytest.mark.parametrize("is_running", [False, True])

@@ -20,7 +20,6 @@ class SlowServer:
     def __init__(self, login_s: float | None) -> None:
         self.login_s = login_s
         self.unwritable_reason: str | None = None
-        self.is_rejected = False
         self.in_flight = 0
         self.max_in_flight = 0
         self.duration_ms: list[float] = []

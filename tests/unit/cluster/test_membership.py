@@ -45,15 +45,15 @@ async def test_current_former_and_pending_members_can_be_removed(node: str) -> N
     await _check_name(CLUSTER, NodeOperation.REMOVE, node)
 
 
-async def test_reinit_fails_only_for_an_alarm_of_its_own() -> None:
+async def test_reinit_ignores_the_alarm_about_the_files_that_it_replaces() -> None:
     findings = (Finding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint."),)
-    reports = [report(N2, streaming=False, findings=findings, goal_state=goal) for goal in ("follow", "reinit")]
+    reports = [report(N2, streaming=False, findings=findings)] * 2
     cluster = MagicMock(discover=AsyncMock())
     cluster.agent_client("n2").fetch_report = AsyncMock(side_effect=reports)
     watcher = _NodeWatcher(cluster, "n2", print)
     await watcher.follow_node(is_reinit_pending=True)
     with pytest.raises(HoldfastError, match="cannot repair"):
-        await watcher.follow_node(is_reinit_pending=True)
+        await watcher.follow_node()
 
 
 async def test_new_host_is_checked_although_it_has_no_permanent_address(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -160,3 +160,21 @@ def test_holder_of_the_virtual_address_loses_only_a_tie() -> None:
         for lsn, expected in ((100, other), (101, holder)):
             participants = [participant(holder, 2, 1, lsn), participant(other, 2, 1, 100)]
             assert select(COMMITTED, participants, criteria) == (expected, ChoiceReason.MOST_WAL)
+
+
+def test_unfit_node_is_chosen_only_if_no_other_candidate_is_safe() -> None:
+    criteria = SelectionCriteria(unfit_nodes=frozenset({"n3"}), policy=Policy(nodes={"n3": NodeTags(priority=9)}))
+    behind = participant(N2, 2, 1, 100)
+    ahead = participant(N3, 2, 1, 101)
+    assert select(COMMITTED, [behind, participant(N3, 2, 1, 100)], criteria) == (N2, ChoiceReason.MOST_WAL)
+    assert select(COMMITTED, [behind, ahead], criteria) == (N3, ChoiceReason.MOST_WAL)
+    assert select(COMMITTED, [participant(N1, 2, 1, 101), behind, ahead], criteria) == (N1, ChoiceReason.FORMER_LEADER)
+
+
+def test_no_commit_or_slot_is_given_up_to_avoid_an_unfit_node() -> None:
+    criteria = SelectionCriteria(unfit_nodes=frozenset({"n3"}))
+    with_slot = replace(participant(N3, 2, 1, 100), ready_slots=1)
+    assert select(COMMITTED, [participant(N2, 2, 1, 100), with_slot], criteria) == (N3, ChoiceReason.MOST_WAL)
+    criteria = replace(criteria, policy=ASYNC, loss_limit=WalLossLimit(1, Lsn(110), 50))
+    participants = [participant(N2, 2, 1, 100), participant(N3, 2, 1, 101)]
+    assert select(NO_SYNC, participants, criteria) == (N3, ChoiceReason.WITHIN_LAG)

@@ -19,6 +19,7 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus
 from holdfast.ha import actions as a
+from holdfast.ha.cloning import plan_staging
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
 from holdfast.ha.election import coordinate, find_available_members, find_best_candidate
 from holdfast.ha.membership import (
@@ -175,7 +176,12 @@ def test_reinit_waits_for_removal_from_the_quorum_and_for_a_running_primary() ->
     shrunk, peers = state.with_quorum(Quorum(frozenset({N3}), 1)), {"n1": peer(N1, status=ServerStatus.PRIMARY)}
     assert decide(observation(cluster_state=state, peers=peers)).rule.id == "follow.steady"
     assert decide(observation(cluster_state=shrunk)).rule.id == "follow.steady"
-    assert decide(observation(cluster_state=shrunk, peers=peers)).rule.id == "membership.stop"
+    assert plan_staging(observation(cluster_state=state, peers=peers)) == ()
+    o = observation(cluster_state=shrunk, peers=peers)
+    assert (decide(o).rule.id, plan_staging(o)) == ("follow.steady", (a.StageClone(N1),))
+    assert decide(replace(o, has_staged_clone=True)).rule.id == "membership.stop"
+    failed = replace(o, reinit_failed_ms=o.now_ms - o.timeouts.hang_timeout_ms)
+    assert (plan_staging(failed), plan_staging(replace(failed, peers={}))) == ((a.CancelReinit(),), ())
 
 
 def test_rebuild_uses_the_newest_voters_that_an_agent_remembers() -> None:
@@ -204,7 +210,7 @@ def test_relay_is_replaced_before_it_is_removed_or_reinitialized(operation: Node
 
 def test_node_of_standby_region_is_cloned_again_only_from_a_running_relay() -> None:
     state = STANDBY_REGION.with_node_change(NodeChange(REINIT, "n2", N2.incarnation))
-    o = observation(N2, cluster_state=state, peers={"n1": peer(N1, goal_state="relay")})
+    o = observation(N2, cluster_state=state, peers={"n1": peer(N1, goal_state="relay")}, has_staged_clone=True)
     assert decide(o).goal_state == "reinit"
     assert decide(replace(o, peers={})).goal_state == "follow_relay"
 

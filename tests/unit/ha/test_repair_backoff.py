@@ -46,15 +46,14 @@ def test_second_clone_waits_and_raises_the_alarm() -> None:
     assert backoff.alarm == (a.Clone, 2)
 
 
-def test_requested_clone_is_delayed_only_by_a_failure() -> None:
-    backoff, requested = ActionBackoff(TIMEOUTS), replace(decide(STOPPED), goal_state=GoalState.REINIT)
-    backoff.observe(STOPPED, decide(STOPPED))
-    backoff.record_success(a.Clone)
-    backoff.observe(STOPPED, requested)
+def test_node_without_files_repeats_a_failed_copy_rarely_unless_the_operator_asks() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    observe(backoff, STOPPED)
+    pauses_ms = [backoff.record_failure(a.Clone, NOW_MS, "disk full", has_copied=True) for _ in range(3)]
+    assert pauses_ms == [250, 2 * TIMEOUTS.rejoin_timeout_ms, 4 * TIMEOUTS.rejoin_timeout_ms]
+    assert "reinit" not in backoff.describe(None).hint
+    backoff.observe(STOPPED, replace(decide(STOPPED), goal_state=GoalState.REINIT))
     assert (backoff.admit(a.Clone, NOW_MS), backoff.alarm) == (True, None)
-    backoff.record_failure(a.Clone, NOW_MS, "disk full")
-    backoff.observe(STOPPED, requested)
-    assert not backoff.admit(a.Clone, NOW_MS)
 
 
 def test_requested_clone_ends_the_alarm_about_the_old_data() -> None:

@@ -18,9 +18,9 @@ LIMIT_MS = TIMEOUTS.rejoin_timeout_ms
 STREAMING = standby(1, 100, "n1:1")
 DISCONNECTED = replace(STREAMING, streaming=False)
 STOPPED = ServerView(ServerStatus.STOPPED)
-NOTHING = RepairEvidence()
-NO_STREAM = RepairEvidence(lacks_stream=True)
-STALL = RepairEvidence(finding_codes=frozenset({"replay_stalled"}))
+NOTHING = RepairEvidence(is_replay_idle=True, reaches_source=True)
+NO_STREAM = replace(NOTHING, lacks_stream=True)
+STALL = replace(NOTHING, finding_codes=frozenset({"replay_stalled"}))
 
 
 class Standby:
@@ -75,27 +75,21 @@ def test_standby_without_progress_is_restarted_then_cloned_once(server: ServerVi
     assert node.ladder.blocker is RepairBlocker.EXHAUSTED
 
 
-@pytest.mark.parametrize("evidence", [replace(STALL, is_replay_busy=True), replace(STALL, could_start=False)])
+@pytest.mark.parametrize("evidence", [replace(STALL, is_replay_idle=False), replace(STALL, could_start=False)])
 def test_standby_that_is_busy_or_would_not_start_again_keeps_running(evidence: RepairEvidence) -> None:
     assert Standby().run(STREAMING, evidence) is None
 
 
 @pytest.mark.parametrize(
-    ("error", "steps"),
-    [
-        ("requested WAL segment 00000003000000000000002D has already been removed", ["restart", "clone"]),
-        ("timeout expired", [None, None]),
-    ],
+    ("error", "step"),
+    [("requested WAL segment 00000003000000000000002D has already been removed", "clone"), ("timeout expired", None)],
 )
-def test_cpu_starvation_delays_a_repair_unless_the_wal_is_removed(error: str, steps: list[str | None]) -> None:
+def test_removed_wal_needs_a_clone_at_once_even_under_cpu_starvation(error: str, step: str | None) -> None:
     finding = HealthCondition.WAL_RECEIVE_STALLED.describe(f"Last logged error: {error}.")
-    evidence = replace(NO_STREAM, is_wal_removed=reports_removed_wal(finding))
     node = Standby()
     node.slowdown = 8
-    for step in steps:
-        node.run(DISCONNECTED, evidence, 1000)
-        assert node.run(DISCONNECTED, NO_STREAM, 3 * LIMIT_MS) == step
-        node.run(STOPPED, duration_ms=1)
+    node.run(DISCONNECTED, replace(NO_STREAM, is_wal_removed=reports_removed_wal(finding)), 1000)
+    assert node.run(DISCONNECTED, NO_STREAM, 3 * LIMIT_MS) == step
 
 
 def test_stall_of_all_standbys_is_not_repaired() -> None:
@@ -120,16 +114,45 @@ def test_primary_without_a_repair_report_does_not_prevent_repairs() -> None:
 
 def test_standby_gets_the_full_time_once_the_primary_is_reachable_again() -> None:
     node = Standby()
-    assert node.run(DISCONNECTED, replace(NO_STREAM, reaches_primary=False)) is None
+    assert node.run(DISCONNECTED, replace(NO_STREAM, reaches_source=False)) is None
     assert node.run(DISCONNECTED, NO_STREAM, LIMIT_MS) is None
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.RESTART
 
 
-def test_failed_clone_is_repeated_after_growing_pauses() -> None:
+def test_connection_that_works_only_at_times_is_no_evidence_against_the_standby() -> None:
+    node = Standby()
+    for _ in range(10):
+        assert node.run(DISCONNECTED, replace(NO_STREAM, reaches_source=False), 500) is None
+        assert node.run(DISCONNECTED, NO_STREAM, LIMIT_MS // 2) is None
+
+
+def test_nothing_is_done_before_the_first_trial() -> None:
+    node = Standby()
+    assert node.run(STREAMING, replace(NOTHING, login_errors={"app": "error"}, reaches_source=None)) is None
+    assert node.ladder.needs_trials
+
+
+def test_failed_copy_is_not_repeated() -> None:
+    node = Standby()
+    node.restart()
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
+    node.ladder.on_clone_failed("disk full", has_copied=True)
+    assert node.run(DISCONNECTED, NO_STREAM, 40 * LIMIT_MS) is None
+    assert node.ladder.blocker is RepairBlocker.CLONE_FAILED
+
+
+def test_standby_without_a_library_gets_no_reads_and_no_repair() -> None:
+    node = Standby()
+    assert node.run(STREAMING, replace(NOTHING, lacks_libraries=True)) is None
+    assert (node.ladder.refuses_reads, node.ladder.report.is_unfit) == (True, True)
+
+
+def test_failed_check_of_a_clone_is_repeated_after_growing_pauses() -> None:
     node = Standby()
     node.restart()
     for factor in (2, 4):
         assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
-        node.ladder.on_clone_failed()
+        node.ladder.on_clone_failed("no space")
         assert node.run(DISCONNECTED, NO_STREAM, factor * LIMIT_MS) is None
 
 
@@ -169,6 +192,5 @@ def test_clone_waits_for_a_rebuild_outside_the_ladder_without_keeping_the_turn()
     assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
 
 
-@pytest.mark.parametrize("code", ["replay_paused", "replay_delayed"])
-def test_standby_whose_replay_the_operator_holds_is_kept(code: str) -> None:
-    assert Standby().run(DISCONNECTED, replace(NO_STREAM, finding_codes=frozenset({code}))) is None
+def test_standby_whose_replay_is_held_or_busy_is_kept() -> None:
+    assert Standby().run(DISCONNECTED, replace(NO_STREAM, is_replay_idle=False), 5 * LIMIT_MS) is None

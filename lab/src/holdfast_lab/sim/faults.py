@@ -261,7 +261,12 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
     The parts are ``login``, ``commit``, ``recovery``, ``wal`` (it is unreadable), ``wraparound``, ``connections`` (the
     limit is reached), ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart
     cures a defect of the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
-    The part ``database`` is like ``login``, but spares database ``postgres``. With ``copy``, a clone does not end.
+    The parts ``database`` and ``maintenance`` are like ``login``, but only for the database ``app`` or ``postgres``.
+
+    A standby does not stream if its ``receiver`` fails, if its replay is ``held`` or its ``slot`` is taken, or if the
+    primary has no free ``senders``. A clone does not end with ``copy``. It fails without ``space``, if the primary has
+    ``few-senders``, and with ``copy-error`` or ``install-error``. With ``restart``, a rehearsal shows that the next
+    start will fail. With ``unlogged``, a failover loses rows. ``sessions`` outlive the logins, from the next agent on.
     """
     node, name, place = args
     servers = list(world.servers.values()) if node == "all" else [world.servers[node]]
@@ -274,7 +279,7 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
             postgres.directory.defect = name
         if name in ("recovery", "settings", "wal"):
             postgres.terminate()
-        elif name == "password":
+        elif name in ("password", "receiver", "held", "slot"):
             _break_stream(world, (postgres.host,))
 
     def undo() -> None:
@@ -285,27 +290,19 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
 
 
 def _fill_disk(world: World, args: tuple[str, ...]) -> Undo:
-    return _raise_alarm(world, args[0], "disk", HealthCondition.DISK_FULL)
-
-
-def _report_paused_replay(world: World, args: tuple[str, ...]) -> Undo:
-    return _raise_alarm(world, args[0], "paused replay", HealthCondition.REPLAY_PAUSED)
-
-
-def _raise_alarm(world: World, node: str, defect: str, alarm: HealthCondition) -> Undo:
-    """Raise the alarm of a defect in the running agent. The simulator runs no health checks that would."""
-    host = world.hosts[node]
+    """Raise the alarm in the running agent. The simulator runs no health checks that would."""
+    host = world.hosts[args[0]]
 
     def set_alarm(*conditions: HealthCondition) -> None:
         if host.agent is not None:
             host.agent.findings.replace("agent health", [condition.describe() for condition in conditions])
 
     def undo() -> None:
-        host.postgres.host_defects.discard(defect)
+        host.postgres.host_defects.discard("disk")
         set_alarm()
 
-    host.postgres.host_defects.add(defect)
-    set_alarm(alarm)
+    host.postgres.host_defects.add("disk")
+    set_alarm(HealthCondition.DISK_FULL)
     return undo
 
 
@@ -383,7 +380,6 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "pause-replay": _pause_replay,
     "defect": _add_defect,
     "fill-disk": _fill_disk,
-    "report-paused-replay": _report_paused_replay,
     "fail-at": _fail_at,
     "slow": _slow_host,
     "slow-replay": _slow_replay,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Mapping
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,11 @@ from holdfast.agent.witness import Witness
 from holdfast.core.config import settings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import Member, NodeRecord
+from holdfast.core.model.drain import ClientBackend
 from holdfast.core.model.event import HlcTimestamp
+from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.event_log import EventLog
 from holdfast.features.incident.capture.scheduler import CaptureManager
@@ -102,13 +106,27 @@ class SimulatedHost(SimulatedMachine):
             state_store=SimulatedStateStore(self),
             event_log=TraceEventLog(self, dcs, timeouts),
             id_generator=self._factory.create_id_generator(env, self.name),
-            features=FeatureHooks(),
+            features=FeatureHooks(list_unlogged_files=self._list_unlogged_files, report_extenders=[self._rehearse]),
             region_client=self.region_client,
         )
         self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)
         dependencies.features.capture = CaptureManager(agent, SimulatedCollector())
         agent.services.propagates = True
+        if self.postgres.has_defect("sessions"):  # otherwise switchovers are simulated without a drain
+            dependencies.features.list_backends = self._list_backends
         return self._run_agent(agent)
+
+    async def _list_unlogged_files(self, check: UnloggedCheck) -> list[str]:
+        return ["base/5/16384"] if self.postgres.has_defect("unlogged") else []
+
+    async def _list_backends(self) -> list[ClientBackend]:
+        return [ClientBackend(1, "app", "app", "", "idle", None, 0)]
+
+    def _rehearse(self, report: NodeReport) -> NodeReport:
+        if not (self.postgres.running and self.postgres.has_defect("restart")):
+            return report
+        failure = RehearsalFailure(RehearsalKind.START, "", "PostgreSQL could not start again", "", "")
+        return replace(report, rehearsals=RehearsalReport((failure,)))
 
     async def _run_agent(self, agent: Agent) -> None:
         await agent.prepare()
@@ -305,7 +323,6 @@ class SimulatedSqlProbe:
     def __init__(self, host: SimulatedMachine) -> None:
         self._host = host
         self.unwritable_reason: str | None = None
-        self.is_rejected = False
         self._kept_connection: tuple[str, int] | None = None
         """Node and process generation to which the existing connection was opened."""
 
@@ -338,7 +355,5 @@ class SimulatedSqlProbe:
     def _respond(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
         status = self._host.env.servers[target.name].status
         self.unwritable_reason = "runs as a standby" if status is ServerStatus.STANDBY else None
-        own = self._host.env.servers.get(self._host.name)
-        self.is_rejected = own is not None and own.has_defect("password")
         ready = status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
         self._host.env.network.send(target.name, self._host.name, resolve_future, future, ready)

@@ -29,6 +29,7 @@ LIVELOCK = "simulation-livelock"
 AGENT_CRASHED = "agent-crashed"
 NON_MEMBER_USED = "non-member-used"
 FORBIDDEN_REPAIR = "forbidden-repair"
+HARMFUL_REPAIR = "harmful-repair"
 
 PROPERTIES = {
     WRITE_LOST: "the candidate and the primary have every acknowledged write",
@@ -47,6 +48,7 @@ PROPERTIES = {
     LIVELOCK: "simulated time advances",
     NON_MEMBER_USED: "only voters join elections, are promoted and are in the quorum",
     FORBIDDEN_REPAIR: "one node at a time is repaired, only if that can help, and never while paused",
+    HARMFUL_REPAIR: "however a repair ends, the cluster tolerates as many failures as before, and keeps readable data",
     AGENT_CRASHED: "no agent exits with an unexpected exception",
 }
 """Description of each invariant, by violation kind."""

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from holdfast.agent import observation_builder
+from holdfast.agent.observation_builder import Observer
 from holdfast.agent.persistent_state import IdGenerator
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion, Member, Quorum
@@ -20,6 +21,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerView, Upstream
 from holdfast.ha import (
     candidate_selection,
+    cloning,
     discard_wal,
     durability,
     election,
@@ -425,9 +427,57 @@ class CloneBesideRebuild(Mutant):
 
 
 class RepairHeldStandby(Mutant):
-    """Repair a standby whose replay the operator has paused."""
+    """Repair a standby whose replay is paused, delayed or busy."""
 
-    patches = ((repair_ladder, "_REPLAY_HOLDS", ()),)
+    patches = ((RepairLadder, "_awaits_wal", lambda self, o, evidence: True),)
+
+
+class RepairUnprovenSource(Mutant):
+    """Repair a standby without trying its connection, which the primary refuses."""
+
+    patches = ((RepairLadder, "_is_source_proven", lambda self, o: True),)
+
+
+class ReplaceServingPrimary(Mutant):
+    """Replace a primary whose applications still work, although its unlogged rows are lost."""
+
+    patches = ((repair_ladder, "_may_serve", lambda case: False),)
+
+
+class ReplaceDespiteSessions(Mutant):
+    """Take a primary for unused once all logins fail."""
+
+    patches = ((repair_ladder, "_may_serve", lambda case: case.evidence.accepts_other_logins),)
+
+
+class StopWithoutRestart(Mutant):
+    """Stop a server that is known not to start again."""
+
+    patches = (_omit_guard(RepairBlocker.HOST),)
+
+
+class CloneWithoutResources(Mutant):
+    """Begin a copy without checking the space and the WAL senders."""
+
+    patches = ((cloning, "find_clone_obstacle", lambda source, resources: None),)
+
+
+class StopBeforeCopy(Mutant):
+    """Stop a working standby before its copy is complete."""
+
+    patches = ((state_table, "may_switch", lambda o: True),)
+
+
+class RepeatFailedCopy(Mutant):
+    """Repeat a copy that has failed, although nothing has changed."""
+
+    patches = (_omit_guard(RepairBlocker.CLONE_FAILED),)
+
+
+class KeepFailedReinit(Mutant):
+    """Keep the operator's request for a clone after it has failed."""
+
+    patches = ((Observer, "on_clone_failed", lambda self, now_ms: None),)
 
 
 class EndlessRepairs(Mutant):
@@ -478,6 +528,14 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "repair-rebuild": CloneBesideRebuild,
     "repair-held": RepairHeldStandby,
     "repair-once": EndlessRepairs,
+    "repair-trial": RepairUnprovenSource,
+    "repair-serving": ReplaceServingPrimary,
+    "repair-sessions": ReplaceDespiteSessions,
+    "repair-restart": StopWithoutRestart,
+    "repair-resources": CloneWithoutResources,
+    "repair-staging": StopBeforeCopy,
+    "repair-repeat": RepeatFailedCopy,
+    "repair-cancel": KeepFailedReinit,
 }
 """Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""
 

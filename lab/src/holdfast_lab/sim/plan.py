@@ -164,11 +164,28 @@ def _generate_repair_plan(seed: int) -> FaultPlan:
     for _ in range(rng.choice((0, 1, 1, 2))):
         kind = rng.choice(("kill-postgres", "kill-agent", "crash-host", "isolate", "partition", "slow", "switchover"))
         faults.extend(_make_faults(rng, kind, rng.choice(names), names, at_ms + rng.randrange(3000, 20_000)))
+    if seed % 3 == 0:
+        faults[1:] = [*_obstruct_repair(rng, first, at_ms), *(f for f in faults[1:] if f.kind != "defect")]
     if rng.random() < 0.2:
         faults.append(Fault(at_ms + rng.randrange(10_000), "policy", ("paused=true",)))
         faults.append(Fault(at_ms + 30_000, "policy", ("paused=false",)))
     by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
     return FaultPlan(seed, len(names), by_time, pattern="defects")
+
+
+def _obstruct_repair(rng: random.Random, node: str, at_ms: int) -> list[Fault]:
+    """Return a symptom whose cause lies outside the server, or whose repair fails at one of its steps."""
+    failing_steps = [(node, name) for name in ("space", "copy-error", "install-error", "restart")]
+    obstacle = rng.choice(
+        [*failing_steps, (node, "held"), (node, "slot"), ("all", "senders"), ("all", "few-senders"), (node, "unlogged")]
+    )
+    duration_ms = rng.randrange(25_000, 50_000)
+    symptom = Fault(at_ms, "defect", (node, rng.choice(("login", "database", "maintenance")), "host"), duration_ms)
+    if obstacle[1] in ("senders", "held", "slot"):
+        symptom = Fault(at_ms, "break-stream", (node,))
+    elif obstacle[1] not in ("restart", "unlogged") and rng.random() < 0.4:
+        symptom = Fault(at_ms, "node", ("reinit", node))
+    return [Fault(at_ms - 1, "defect", (*obstacle, "host"), duration_ms), symptom]
 
 
 def _site_power_loss(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:

@@ -81,6 +81,8 @@ class SimulatedPostgres:
         """A defect that ends with the postmaster."""
         self.host_defects: set[str] = set()
         """Defects that neither a restart nor a clone cures."""
+        self.copy_count = 0
+        """The number of base backups that this host has begun."""
         self.sync_names = BARRIER
         self.effective_sync_names: SyncStandbyNames | None = None
         """For mutants: the setting that is enforced while `sync_names` is reported."""
@@ -617,7 +619,7 @@ class SimulatedWalReceiver:
             return
         if upstream.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY) or upstream.stopping:
             return
-        if self.server.has_defect("password"):
+        if upstream.has_defect("senders") or any(map(self.server.has_defect, ("password", "slot", "held", "receiver"))):
             return
         if not upstream.is_slot_available(self.slot) or not directory.can_stream:
             return

@@ -125,12 +125,14 @@ class _Simulation:
         world = self._world
         world.env.add_trace("fault", " ".join((fault.kind, *fault.args)), {"duration_ms": fault.duration_ms})
         undo = FAULT_KINDS[fault.kind](world, fault.args)
+        self._repair_checker.on_fault_began(fault.kind, will_end=undo is not None and fault.duration_ms is not None)
         if undo is not None and fault.duration_ms is not None:
             world.loop.schedule(fault.duration_ms, self._undo_fault, fault, undo)
 
     def _undo_fault(self, fault: Fault, undo: Undo) -> None:
         self._world.env.add_trace("fault", " ".join(("ended:", fault.kind, *fault.args)))
         undo()
+        self._repair_checker.on_fault_ended(fault.kind)
 
     def _on_faults_ended(self) -> None:
         """Start the liveness check. Only permanent faults remain."""

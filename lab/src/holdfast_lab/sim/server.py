@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Literal
 
 import psycopg
 from pydantic import JsonValue
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.cluster_state import Member, Quorum
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.cluster_state import NO_INCARNATION, Member, Quorum
+from holdfast.core.model.errors import CopyFailedError, PostgresError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.core.model.node_health import ActivityStats, HostResources
 from holdfast.core.model.region import REGION_APPLICATION_NAME
-from holdfast.core.model.repair import LoginError
+from holdfast.core.model.repair import CloneResources, LoginError, VolumeDemand
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
 from holdfast.features.incident.manifest import CaptureRequest
+from holdfast.postgres.rejoin import Installer, ProgressCallback
 from holdfast_lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast_lab.sim.postgres import SimulatedCommitResult, SimulatedPostgres
 from holdfast_lab.sim.standby_names import BARRIER, quorum_to_names
@@ -26,6 +28,7 @@ from holdfast_lab.sim.standby_names import BARRIER, quorum_to_names
 POLL_MS = 20.0
 _COPY_MS = (150.0, 800.0)
 _REWIND_MS = (80.0, 300.0)
+_DEFECT_BY_DATABASE = {"app": "database", "postgres": "maintenance"}
 
 
 class SimulatedServer:
@@ -79,7 +82,7 @@ class SimulatedServer:
             raise PostgresError("the server is already running")
         if postgres.directory is None or not postgres.directory.complete:
             raise PostgresError("there is no complete data directory")
-        if postgres.has_defect("settings"):
+        if postgres.has_defect("settings") or postgres.has_defect("restart"):
             raise PostgresError("could not load server certificate file")
         self._exited.clear()
         postgres.start(standby=standby)
@@ -94,7 +97,9 @@ class SimulatedServer:
         return None
 
     async def list_databases(self) -> list[str]:
-        return ["app", "postgres"] if self.postgres.has_defect("database") else ["app"]
+        servers = self.postgres.servers.values()
+        has_partial_defect = any(server.has_defect(name) for server in servers for name in _DEFECT_BY_DATABASE.values())
+        return ["app", "postgres"] if has_partial_defect else ["app"]
 
     async def try_login(self, database: str) -> LoginError | None:
         postgres = self.postgres
@@ -102,11 +107,18 @@ class SimulatedServer:
             raise PostgresError("the test login got no answer")
         if postgres.has_defect("connections"):
             return LoginError("53300", "sorry, too many clients already")
-        fails = postgres.has_defect("login") or (database == "app" and postgres.has_defect("database"))
+        fails = postgres.has_defect("login") or postgres.has_defect(_DEFECT_BY_DATABASE[database])
         return LoginError("58P01", "could not open file") if fails else None
 
-    async def is_replay_busy(self) -> bool:
-        return self.postgres.is_replaying
+    async def is_replay_idle(self) -> bool:
+        postgres = self.postgres
+        return postgres.status is ServerStatus.STANDBY and not (postgres.is_replaying or postgres.has_defect("held"))
+
+    async def check_upstream(self, source: Upstream, *, needs_slot: bool) -> None:
+        await self._get_source_directory(source)
+        upstream = self.postgres.servers[source.host]
+        if upstream.has_defect("senders") or (needs_slot and self.postgres.has_defect("slot")):
+            raise PostgresError(f"{source.node} refuses the replication connection")
 
     async def stop(
         self, mode: Literal["fast", "immediate"], deadline_ms: int, *, on_progress: Callable[[], None] | None = None
@@ -387,16 +399,43 @@ class SimulatedServer:
         directory.incarnation = None
         directory.complete = True
 
-    async def clone(self, source: Upstream, member: Member, progress: Callable[[str, float | None], None]) -> None:
+    async def measure_clone(self, source: Upstream) -> CloneResources:
+        await self._get_source_directory(source)
+        free = 1 if self.postgres.servers[source.host].has_defect("few-senders") else 10
+        volume = VolumeDemand("data", 2, 1 if self.postgres.has_defect("space") else 10)
+        return CloneResources({"max_wal_senders": free, "max_replication_slots": 10}, (volume,))
+
+    async def clone(self, source: Upstream, member: Member, progress: ProgressCallback) -> None:
         if self.postgres.running:
             raise PostgresError("could not clone: the server is running")
+        async with self._stage(source, member) as install:
+            await install(member)
+
+    def stage_clone(self, source: Upstream, progress: ProgressCallback) -> AbstractAsyncContextManager[Installer]:
+        return self._stage(source, None)
+
+    @asynccontextmanager
+    async def _stage(self, source: Upstream, member: Member | None) -> AsyncIterator[Installer]:
+        postgres = self.postgres
         source_dir = await self._get_source_directory(source)
-        await self._copy(source_dir, source, member)
-        source_dir = await self._get_source_directory(source, expected=source_dir)
-        self.postgres.checks.on_wal_discarded(self.postgres.host, self.postgres.directory)
-        self.postgres.directory = SimulatedDataDirectory(
-            source_dir.system_identifier, source_dir.wal[: source_dir.flushed_count], member.incarnation
-        )
+        postgres.copy_count += 1
+        if member is None:
+            await SimulatedServer._copy(self, source_dir, source, Member(postgres.host, NO_INCARNATION))
+        else:
+            await self._copy(source_dir, source, member)
+        lacks_senders = postgres.servers[source.host].has_defect("few-senders")
+        if lacks_senders or postgres.has_defect("space") or postgres.has_defect("copy-error"):
+            raise CopyFailedError("pg_basebackup failed")
+
+        async def install(member: Member) -> None:
+            await self._get_source_directory(source, expected=source_dir)
+            if postgres.running or postgres.has_defect("install-error"):
+                raise CopyFailedError("could not install the copy")
+            postgres.checks.on_wal_discarded(postgres.host, postgres.directory)
+            wal = source_dir.wal[: source_dir.flushed_count]
+            postgres.directory = SimulatedDataDirectory(source_dir.system_identifier, wal, member.incarnation)
+
+        yield install
 
     async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
         """Simulate the base backup, whose WAL stream does not use the member's name."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -12,7 +13,7 @@ from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.extension import Extensible, add_fields
 from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.compatibility import omit_unused_fields
+from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
 from holdfast.core.model.drain import MAX_DRAIN_TIMEOUT_S
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.first_response import IncidentKind
@@ -27,6 +28,7 @@ LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_0
 
 MAX_BACKUP_RETENTION_DAYS = 36_500
 
+_RELATION = re.compile(r"[^*]+\.[^*]+\.(?:[^*]+\*?|\*)")
 _NO_REPLAY = ("none",)
 """The stored form of `off`. No role can have this name."""
 
@@ -151,6 +153,9 @@ class Policy(validation.DynamicSettings, Extensible):
     """Sessions whose interrupted transactions the proxy replays even if the catalog does not show that to be safe: a
     list of `ROLE`, `ROLE@DATABASE`, `@DATABASE` or `*`. Their transactions must have no effects outside the database.
     `off`, which is stored as `none`, disables replay for all sessions."""
+    disposable_unlogged_tables: Annotated[tuple[str, ...], AddedIn("0.4.0")] = Field((), max_length=1000)
+    """Unlogged tables and sequences whose contents a switchover may lose: a list of `DATABASE.SCHEMA.NAME`, where
+    `NAME` can end with `*`."""
     restore_listen: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose `LISTEN` registrations the proxy restores after the loss of their server: a list of `ROLE`,
     `ROLE@DATABASE`, `@DATABASE` or `*`. Notifications that are sent in between are lost."""
@@ -232,6 +237,11 @@ class Policy(validation.DynamicSettings, Extensible):
     def declares_replay_safe(self, user: str, database: str) -> bool:
         """Return whether `transaction_replay` covers the sessions of a login role in a database."""
         return _covers_login(self.transaction_replay, user, database)
+
+    def is_disposable(self, name: str) -> bool:
+        """Return whether `disposable_unlogged_tables` covers the relation ``database.schema.name``."""
+        entries = self.disposable_unlogged_tables
+        return name in entries or name.startswith(tuple(entry[:-1] for entry in entries if entry.endswith("*")))
 
     def restores_listen(self, user: str, database: str) -> bool:
         """Return whether `restore_listen` covers the sessions of a login role in a database."""
@@ -319,6 +329,14 @@ class Policy(validation.DynamicSettings, Extensible):
             raise ValueError("should be a list of ROLE, ROLE@DATABASE, @DATABASE or *, such as app,@shop")
         if entries and info.field_name == "transaction_replay" and info.data.get("commit_tracking") is False:
             raise ValueError("should be empty while commit_tracking is false")
+        return tuple(entries)
+
+    @field_validator("disposable_unlogged_tables", mode="before")
+    @classmethod
+    def _parse_relations(cls, value: object) -> tuple[str, ...]:
+        entries = [entry.strip() for entry in value.split(",") if entry] if isinstance(value, str) else value
+        if not isinstance(entries, list | tuple) or not all(_RELATION.fullmatch(str(entry)) for entry in entries):
+            raise ValueError("should be a list of DATABASE.SCHEMA.NAME, such as app.public.cache,app.public.tmp_*")
         return tuple(entries)
 
     @field_validator("first_response_disabled", mode="before")

@@ -515,6 +515,8 @@ class DrainTimeouts:
     """Interval between renewals of the hold's lease, whose expiry releases the clients of a killed requester."""
     max_allowance_ms: int = 15_000
     """Longest extension of that lease for slow requests. By default, the hold then ends before clients time out."""
+    held_check_ms: int = 3500
+    """The part of `switchover_ms` that the check of the unlogged tables may take."""
     switchover_ms: int = 4000
     """Time for which the hold must outlast the drain, so that the agent can record the switchover."""
 

@@ -42,6 +42,14 @@ class RecoveryError(PostgresError):
     """Failure of a start after PostgreSQL has accepted its settings, port and memory, which points to its files."""
 
 
+class CopyFailedError(PostgresError):
+    """Failure of a clone after it has begun to load its source. It is not repeated like other failed actions."""
+
+
+class CopySpaceError(CopyFailedError):
+    """Failure of a clone for lack of space."""
+
+
 class BackupError(HoldfastError):
     """A backup repository that is unreachable, incomplete or damaged, or a failure of the backup engine."""
 

@@ -195,6 +195,11 @@ class RecoveryState:
     wait_event: str = ""
 
     @property
+    def awaits_wal(self) -> bool:
+        """True if replay has reached the end of the usable WAL."""
+        return self.wait_event.endswith(("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval"))
+
+    @property
     def has_conflict(self) -> bool:
         """True if replay waits for a query."""
         return self.wait_event.startswith(("IPC/RecoveryConflict", "Lock/", "BufferPin/"))

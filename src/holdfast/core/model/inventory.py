@@ -80,6 +80,20 @@ class Inventory(JsonRecord):
         return frozenset(name for database in self.databases for name in database.extensions)
 
 
+@dataclass(frozen=True, slots=True)
+class UnloggedCheck:
+    """What a change of the primary would do to its unlogged relations. Names are ``database.schema.name``."""
+
+    names: tuple[str, ...] = ()
+    """The relations that the policy does not name as disposable."""
+    with_contents: tuple[str, ...] = ()
+    """Those of them that were not seen to be empty."""
+    expendable_files: frozenset[str] = frozenset()
+    """The files of disposable relations, indexes and TOAST tables, relative to the data directory."""
+    horizon_xid: int | None = None
+    """The rows of every earlier transaction were seen. None if the server has no unlogged relation."""
+
+
 def format_names(names: Sequence[str]) -> str:
     """Return the first names of a list on one line, so that none can imitate a line of the report."""
     listed = ", ".join(names[:_MAX_LISTED_NAMES]).replace("\n", "\\n")

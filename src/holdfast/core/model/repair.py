@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -31,6 +32,27 @@ class LoginError:
 
 
 @dataclass(frozen=True, slots=True)
+class VolumeDemand:
+    """The part of a clone that goes to the file system of ``path``."""
+
+    path: str
+    needed_bytes: int
+    free_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class CloneResources:
+    """The measurements that decide whether a clone can succeed."""
+
+    free_replication: Mapping[str, int]
+    """The unused part of the source's ``max_wal_senders`` and ``max_replication_slots``."""
+    volumes: tuple[VolumeDemand, ...] = ()
+
+    def without_volumes(self) -> CloneResources:
+        return CloneResources(self.free_replication)
+
+
+@dataclass(frozen=True, slots=True)
 class RepairReport:
     """The state of one node's repairs."""
 
@@ -38,6 +60,8 @@ class RepairReport:
     """A `Symptom`, or an unknown value from a newer version."""
     is_damaged: bool = False
     """True if logins or commits fail with errors that a sound server does not raise."""
+    is_unfit: bool = False
+    """True if queries or logins would fail here that work on another node."""
     failing_databases: tuple[str, ...] = ()
     """The databases to which logins keep failing. The other nodes test them too."""
     working_databases: tuple[str, ...] = ()

@@ -185,7 +185,7 @@ def list_content_notes(facts: ServerFacts) -> list[str]:
         return []
     names = format_names(facts.unlogged_databases)
     return [
-        f"a failover empties unlogged tables, and a switchover will need --force; these databases have some: {names}"
+        f"a failover empties unlogged tables, and their rows prevent a switchover; these databases have some: {names}"
     ]
 
 

@@ -87,7 +87,7 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         await operations.add_region(home, standby, print)
     assert (await standby.read_policy()).get(IncidentPolicy).objective_rto_ms == 12_345
 
-    await query(home, "CREATE UNLOGGED TABLE cache ()")
+    await query(home, "CREATE UNLOGGED TABLE cache AS SELECT 1")
     with pytest.raises(HoldfastError, match=r"would empty unlogged .*app\.public\.cache"):
         await operations.switch_regions(standby, print)
     await query(home, "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")

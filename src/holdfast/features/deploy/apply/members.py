@@ -14,7 +14,6 @@ from holdfast.cluster.membership import NotAMemberError, change_node, plan_node_
 from holdfast.cluster.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.cluster_state import ClusterState, NodeOperation
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
-from holdfast.core.model.inventory import format_names
 from holdfast.features.deploy.apply.types import MemberChange
 from holdfast.system.waiting import Wait
 
@@ -79,11 +78,8 @@ class MemberChanger:
                 await self._require(partial(self._check_addition, change, is_next=pending is None))
         primary = state.committed.leader.node
         is_leaving = any(change.node == primary for change in self.removals)
-        if is_leaving and (names := await fetch_unlogged_relations(cluster.agent_client(primary))):
-            raise HoldfastError(
-                f"members.nodes: cannot remove the primary {primary}: a switchover would empty unlogged tables "
-                f"({format_names(names)}). To accept that, run `holdfast switchover --force` first"
-            )
+        if is_leaving and await fetch_unlogged_relations(cluster.agent_client(primary)):
+            await dry_run_switchover(cluster, None)  # no other change could save their rows
         if self.additions or changes_policy or pending is not None:  # each can make a removal possible
             return
         if is_leaving:
