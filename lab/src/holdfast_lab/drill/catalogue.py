@@ -32,6 +32,7 @@ from holdfast_lab.drill.faults.storage import FillDisk, FreeDisk, StallStorage, 
 from holdfast_lab.drill.host_reboot import HOST_REBOOT
 from holdfast_lab.drill.hosts.namespaces import TrafficDirection
 from holdfast_lab.drill.hosts.volumes import Volume, VolumeKind
+from holdfast_lab.drill.needless_repair import NEEDLESS_REPAIR
 from holdfast_lab.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast_lab.drill.primary_crash import PRIMARY_CRASH
 from holdfast_lab.drill.proxy_upgrade import PROXY_UPGRADE
@@ -537,6 +538,7 @@ CATALOGUE: dict[str, Drill] = {
         PROXY_UPGRADE,
         PROXY_WORKERS,
         SNAPSHOT_ROLLBACK,
+        NEEDLESS_REPAIR,
         *OVERLOAD_DRILLS,
     )
 }

@@ -111,6 +111,7 @@ def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path)
         "certificate-rotation",
         "host-reboot",
         "snapshot-rollback",
+        "needless-repair",
         "proxy-upgrade",
         "proxy-workers",
     ],
