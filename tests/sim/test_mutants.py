@@ -62,7 +62,8 @@ SCRIPT_BY_RULE = {
     ),
     "repair-held": ("at 1500 defect n2 held host for 20000",),
     "repair-trial": ("at 1000 defect n1 senders host for 20000", "at 1500 break-stream n2"),
-    "repair-serving": ("at 1000 defect n1 unlogged host for 20000", "at 1500 defect n1 maintenance host for 19000"),
+    "repair-lockout": ("at 1000 defect n2 space host for 50000", "at 1500 defect n2 maintenance files"),
+    "repair-serving": ("at 1000 defect n1 unlogged host for 20000", "at 1500 defect n1 database host for 19000"),
     "repair-sessions": (
         "at 500 defect n1 sessions host for 25000",
         "at 500 defect n1 unlogged host for 25000",

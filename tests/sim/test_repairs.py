@@ -150,6 +150,15 @@ def test_clone_that_lacks_space_begins_once_there_is_some() -> None:
     assert any("a copy of n1 needs" in str(entry) for entry in result.trace)
 
 
+def test_standby_whose_maintenance_database_is_damaged_is_stopped_only_once_a_clone_is_possible() -> None:
+    result = simulate("at 1000 defect n2 space host for 50000", "at 1500 defect n2 maintenance files for 80000")
+    assert list_steps(result) == ["restart n2", "clone n2"]
+
+
+def test_primary_whose_applications_work_is_not_replaced_for_its_maintenance_database() -> None:
+    assert list_steps(simulate("at 1500 defect n1 maintenance host for 30000")) == []
+
+
 def test_copy_is_abandoned_if_the_server_works_again() -> None:
     result = simulate("at 1000 defect n2 copy host for 40000", "at 1500 defect n2 login host for 25000")
     assert [count_events(result, kind) for kind in ("clone.staging", "clone.done")] == [1, 0]

@@ -165,6 +165,7 @@ class Agent:
             lambda: self._last_observation,
             dependencies.features,
             lambda: self._executor.find_source(self._last_observation),
+            self._check_clone,
         )
         self._reported_alarm: object = None
         self._directory_unverified = False  # the operator may have replaced it since its incarnation was compared

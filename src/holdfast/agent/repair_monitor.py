@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from holdfast.agent.dependencies import LocalServer
 from holdfast.agent.feature_hooks import FeatureHooks
@@ -25,6 +25,7 @@ from holdfast.ha.repair_ladder import (
     RepairStep,
     reports_removed_wal,
 )
+from holdfast.postgres.session import DATABASE
 from holdfast.system import schedule
 
 
@@ -41,6 +42,7 @@ class RepairMonitor:
         observation: Callable[[], Observation | None],
         features: FeatureHooks,
         find_source: Callable[[], Upstream | None],
+        check_clone: Callable[[], Awaitable[None]],
     ) -> None:
         self.logins = LoginMonitor(server, timeouts, observation, features)
         self._server = server
@@ -53,6 +55,7 @@ class RepairMonitor:
         self._observation = observation
         self._features = features
         self._find_source = find_source
+        self._check_clone = check_clone
         self._are_trials_due = asyncio.Event()
         self._is_replay_idle = False
         self._reaches_source: bool | None = None
@@ -68,6 +71,8 @@ class RepairMonitor:
                 self._is_replay_idle = await self._server.is_replay_idle()
                 self._source_error = await self._try_source(o)
                 self._reaches_source = self._source_error is None
+                if not self._reaches_source:  # the checks load the source, and the obstacle may stay for days
+                    await schedule.delay(self._timeouts.hang_timeout_ms / 1000)
                 continue
             self._are_trials_due.clear()
             self._is_replay_idle = False
@@ -80,6 +85,9 @@ class RepairMonitor:
         try:
             async with asyncio.timeout(o.timeouts.rejoin_timeout_ms / 1000):
                 await self._server.check_upstream(source, needs_slot=not (o.server.streaming or source.is_remote))
+                # If a restart does not cure this database, the agent cannot run the standby until it is cloned.
+                if DATABASE in self.logins.errors and o.server.streaming:
+                    await self._check_clone()
         except TimeoutError:
             return f"{source.node} does not answer"
         except (HoldfastError, OSError) as error:
@@ -106,6 +114,7 @@ class RepairMonitor:
             is_failover_lossless=self.logins.is_failover_lossless,
             heartbeat=heartbeat,
             finding_codes=codes,
+            fails_only_for_agent=self.logins.errors.keys() == {DATABASE},
             has_clients=self.logins.has_clients,
             lacks_libraries=self._features.lacks_libraries(),
             is_replay_idle=self._is_replay_idle,

@@ -65,7 +65,7 @@ class RepairBlocker(Enum):
     PAUSED = "the cluster is paused until `holdfast resume`"
     SHARED = "no other node is known to be free of the fault"
     HOST = "the node has a fault of its configuration or its host, which must be corrected first"
-    NO_SOURCE = "this node is not known to be able to stream from a working primary"
+    NO_SOURCE = "this node is not known to be able to stream from, or copy, a working primary"
     QUORUM = "the quorum cannot do without this standby"
     NO_FAILOVER = (
         "clients may still be served, and a failover needs the operator or could lose unlogged tables or slots"
@@ -84,6 +84,8 @@ class RepairEvidence:
     working_databases: tuple[str, ...] = ()
     accepts_other_logins: bool = True
     """False only if logins to every database fail."""
+    fails_only_for_agent: bool = False
+    """True if ``postgres`` is the only database in ``login_errors``."""
     has_clients: bool = True
     """False only if the primary is known to have no session of an application."""
     lacks_libraries: bool = False
@@ -209,6 +211,8 @@ def _risks_working_databases(case: RepairCase) -> bool:
         return True
     if case.symptom is Symptom.COMMIT or not evidence.accepts_other_logins:
         return False
+    if evidence.fails_only_for_agent:
+        return True  # the applications gain nothing, and this node could not return without a clone
     o = case.o
     others = find_available_members(o, case.state, o.now_ms - max_report_age_ms(o.timeouts))
     others -= {case.state.committed.leader}

@@ -262,6 +262,7 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
     limit is reached), ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart
     cures a defect of the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
     The parts ``database`` and ``maintenance`` are like ``login``, but only for the database ``app`` or ``postgres``.
+    The agent needs the latter, so a start with that defect counts as failed.
 
     A standby does not stream if its ``receiver`` fails, if its replay is ``held`` or its ``slot`` is taken, or if the
     primary has no free ``senders``. A clone does not end with ``copy``. It fails without ``space``, if the primary has

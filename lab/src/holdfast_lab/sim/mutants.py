@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from holdfast.agent import observation_builder
+from holdfast.agent import observation_builder, repair_monitor
 from holdfast.agent.observation_builder import Observer
 from holdfast.agent.persistent_state import IdGenerator
 from holdfast.core.config.timeouts import Timeouts
@@ -438,6 +438,12 @@ class RepairUnprovenSource(Mutant):
     patches = ((RepairLadder, "_is_source_proven", lambda self, o: True),)
 
 
+class RestartWithoutFallback(Mutant):
+    """Restart a standby whose database ``postgres`` is damaged, although no clone could follow."""
+
+    patches = ((repair_monitor, "DATABASE", ""),)
+
+
 class ReplaceServingPrimary(Mutant):
     """Replace a primary whose applications still work, although its unlogged rows are lost."""
 
@@ -529,6 +535,7 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "repair-held": RepairHeldStandby,
     "repair-once": EndlessRepairs,
     "repair-trial": RepairUnprovenSource,
+    "repair-lockout": RestartWithoutFallback,
     "repair-serving": ReplaceServingPrimary,
     "repair-sessions": ReplaceDespiteSessions,
     "repair-restart": StopWithoutRestart,

@@ -180,7 +180,9 @@ def _obstruct_repair(rng: random.Random, node: str, at_ms: int) -> list[Fault]:
         [*failing_steps, (node, "held"), (node, "slot"), ("all", "senders"), ("all", "few-senders"), (node, "unlogged")]
     )
     duration_ms = rng.randrange(25_000, 50_000)
-    symptom = Fault(at_ms, "defect", (node, rng.choice(("login", "database", "maintenance")), "host"), duration_ms)
+    symptom = Fault(at_ms, "defect", (node, rng.choice(("login", "database")), "host"), duration_ms)
+    if obstacle[1] in ("space", "few-senders", "unlogged") and rng.random() < 0.4:
+        symptom = Fault(at_ms, "defect", (node, "maintenance", "files"), duration_ms)
     if obstacle[1] in ("senders", "held", "slot"):
         symptom = Fault(at_ms, "break-stream", (node,))
     elif obstacle[1] not in ("restart", "unlogged") and rng.random() < 0.4:

@@ -157,7 +157,7 @@ class SimulatedPostgres:
     def _finish_startup(self, standby: bool) -> None:
         directory = self.directory
         assert directory is not None
-        if self.fails_at == "start" or self.has_defect("recovery"):
+        if self.fails_at == "start" or self.has_defect("recovery") or self.has_defect("maintenance"):
             self.terminate()
             return
         directory.flushed_count = self._local_wal_count = len(directory.wal)

@@ -82,7 +82,7 @@ class SimulatedServer:
             raise PostgresError("the server is already running")
         if postgres.directory is None or not postgres.directory.complete:
             raise PostgresError("there is no complete data directory")
-        if postgres.has_defect("settings") or postgres.has_defect("restart"):
+        if any(map(postgres.has_defect, ("settings", "restart"))):
             raise PostgresError("could not load server certificate file")
         self._exited.clear()
         postgres.start(standby=standby)
