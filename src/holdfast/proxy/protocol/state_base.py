@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from holdfast.core.sql.session_effects import PinReason, SessionEffect
 
+NO_PREVIOUS: Final[dict[bytes, tuple[bytes | None, bytes | None]]] = {}
+"""The `previous_prepared` that all sessions share until they change a statement. It stays empty."""
 EMPTY_SET: Final[frozenset[Any]] = frozenset()
 """Shared by all sessions, because an empty set takes 200 bytes."""
 
@@ -127,6 +129,8 @@ class SessionStateBase:
             self._remove_shape(name)
 
     def _save_previous(self, name: bytes) -> None:
+        if self.previous_prepared is NO_PREVIOUS:
+            self.previous_prepared = {}
         if self.previous_prepared is not None and name not in self.previous_prepared:
             self.previous_prepared[name] = self.prepared.get(name), self.shapes.get(name)
 

@@ -69,6 +69,7 @@ from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.stale_result_options import READY_BYTES
+from holdfast.proxy.protocol.state_base import NO_PREVIOUS
 from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.admission import SessionAdmission
@@ -567,7 +568,7 @@ class Session:
         is_enabled = endpoint.routing.policy.is_replay_enabled
         if is_enabled and self.exchange.record is None and endpoint.kind is EndpointKind.WRITE:
             self.exchange.record = TransactionRecord(endpoint.replays.memory)
-            self.exchange.state.previous_prepared = {}
+            self.exchange.state.previous_prepared = NO_PREVIOUS
             if self.fast_path.has_batch or not self.exchange.queue.is_idle:
                 self.exchange.record.discard(IneligibleReason.SESSION_STATE)
         elif not is_enabled and self.exchange.record is not None:
