@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
@@ -48,9 +49,10 @@ class _ReplaySelector:
         record = session.exchange.record
         if session.server is None or record is None or session.move.awaits_replay:
             return False
-        held_ms = monotonic_ms() - self._started_ms
-        if held_ms >= SHORT_WORK_MS and record.is_half_full():  # a few more statements would rule out the replay
+        # A few more statements would rule out the replay. A short transaction is more likely to end first.
+        if record.is_half_full(started_before_s=time.monotonic() - SHORT_WORK_MS / 1000):
             return True
+        held_ms = monotonic_ms() - self._started_ms
         return session.server.process_id in self._pids or held_ms >= (self._request.report_after_ms or 0)
 
 

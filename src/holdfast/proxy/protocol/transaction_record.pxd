@@ -18,6 +18,7 @@ cdef class TransactionRecord:
     cdef RecordMemory _memory
     cdef Py_ssize_t _size_bytes
     cdef double _response_s
+    cdef double _started_s
     cdef public list requests
     cdef public list responses
     cdef public double execution_s

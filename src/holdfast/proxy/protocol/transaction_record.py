@@ -24,12 +24,22 @@ class TransactionRecord:
     Messages that the proxy injects, or answers itself, are not recorded. Times are monotonic.
     """
 
-    __slots__ = ("_memory", "_response_s", "_size_bytes", "discard_reason", "execution_s", "requests", "responses")
+    __slots__ = (
+        "_memory",
+        "_response_s",
+        "_size_bytes",
+        "_started_s",
+        "discard_reason",
+        "execution_s",
+        "requests",
+        "responses",
+    )
 
     def __init__(self, memory: RecordMemory) -> None:
         self._memory = memory
         self._size_bytes = 0
         self._response_s = 0.0
+        self._started_s = 0.0
         self.requests: list[bytes] = []
         self.responses: list[bytes] = []
         self.execution_s = 0.0
@@ -51,6 +61,8 @@ class TransactionRecord:
     def add_response(self, data: bytes, sent_s: float, now_s: float) -> None:
         """Record messages sent to the client in response to a request of the time ``sent_s``."""
         if self.requests and self._reserve(len(data)):
+            if not self.responses:
+                self._started_s = sent_s
             self.responses.append(data)
             self.execution_s += now_s - max(sent_s, self._response_s)
             self._response_s = now_s
@@ -67,8 +79,9 @@ class TransactionRecord:
         self._memory.used_bytes += size_bytes
         return True
 
-    def is_half_full(self) -> bool:
-        return self._size_bytes > _RECORD_BYTES_MAX // 2
+    def is_half_full(self, started_before_s: float) -> bool:
+        """Return whether a transaction that began before the given time has used half of its record."""
+        return self._size_bytes > _RECORD_BYTES_MAX // 2 and self._started_s <= started_before_s
 
     def discard(self, reason: IneligibleReason) -> None:
         """Rule out a replay of the transaction. The first reason is kept."""
