@@ -21,6 +21,7 @@ from holdfast.core.model.event import Event, limit_detail
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.etcd_gateway import (
     NOT_FOUND,
+    RENEWAL_PATH,
     RESOURCE_EXHAUSTED,
     AuthDisabledError,
     EtcdGateway,
@@ -160,7 +161,7 @@ class EtcdDcs:
         return DcsLease(int(response.body["ID"]), int(response.body["TTL"]))
 
     async def keep_alive(self, lease: DcsLease) -> bool:
-        response = await self._call("/v3/lease/keepalive", {"ID": str(lease.id)})
+        response = await self._call(RENEWAL_PATH, {"ID": str(lease.id)})
         return int(response.body.get("TTL", 0)) > 0
 
     async def revoke_lease(self, lease: DcsLease) -> None:
@@ -178,6 +179,7 @@ class EtcdDcs:
         changes = cast("AsyncGenerator[WatchEvent, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
         async with contextlib.aclosing(changes):
             async for change in changes:
+                self._gateway.follow_members()
                 observe_clocks(self.clock, self._keys, change)
                 yield change
 

@@ -1,8 +1,8 @@
 """HTTP transport for etcd's JSON gateway: endpoint failover, timeouts, TLS and authentication.
 
-A watch is one HTTP/1.1 request whose body stays open for progress requests. It needs ``Connection: close``, or Go's
-server reads the whole body before responding. ``Grpc-Metadata-Hasleader`` makes a member without a leader reject
-requests and end its watches, instead of staying silent in a minority partition.
+A stream is one HTTP/1.1 request whose body stays open, for a watch's progress requests or for lease renewals. It needs
+``Connection: close``, or Go's server reads the whole body before responding. ``Grpc-Metadata-Hasleader`` makes a member
+without a leader reject requests and end its streams, instead of staying silent in a minority partition.
 """
 
 from __future__ import annotations
@@ -57,11 +57,15 @@ _UNAUTHENTICATED = 16
 _INDETERMINATE_CODES = frozenset({1, 2, 4, 10, 13, 14})
 """Cancelled, unknown, deadline, aborted, internal, unavailable: the request may or may not have taken effect."""
 
-_HEDGEABLE_PATHS = frozenset({"/v3/kv/range", "/v3/lease/keepalive", "/v3/cluster/member/list"})
+RENEWAL_PATH = "/v3/lease/keepalive"
+_HEDGEABLE_PATHS = frozenset({"/v3/kv/range", RENEWAL_PATH, "/v3/cluster/member/list"})
 """Requests that may be sent to two endpoints at once, because a late duplicate is harmless."""
 
 _LIVENESS_REQUEST: JsonObject = {"key": b64encode(b"/holdfast/").decode(), "count_only": True}
 """A linearizable read, which a partitioned member cannot answer."""
+
+_QUIET_REFRESH_FACTOR = 10
+"""Multiple of ``dcs_member_refresh_interval_ms`` that applies while nothing happens."""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
 _ELECTION = ("no leader", "leader changed")
@@ -86,7 +90,7 @@ class EtcdRejectedError(Exception):
 
 
 class StreamBrokenError(Exception):
-    """A watch stream that ended or timed out. Internal to this package."""
+    """A stream that ended or timed out. Internal to this package."""
 
 
 class _EndpointError(Exception):
@@ -154,8 +158,12 @@ class EtcdGateway:
         self._token: str | None = None
         self._login_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
         """One for each endpoint, so that a login at an unresponsive member does not delay a hedged request."""
+        self._renewal_streams: dict[str, GatewayStream] = {}
+        """By endpoint, the streams on which every renewal has been answered."""
+        self._renewal_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._has_succeeded = False
         self._member_task: asyncio.Task[None] | None = None
+        self._quiet_intervals = 0
         self._checked_password: str | None = None
         self.members: tuple[EtcdMember, ...] = ()
         """The last result of `list_members`."""
@@ -272,16 +280,25 @@ class EtcdGateway:
             raise
 
     def follow_members(self) -> None:
-        """With ``dcs.managed``, keep the endpoints equal to etcd's members, and prefer the local one, until `close`."""
+        """With ``dcs.managed``, keep the endpoints equal to etcd's members, and prefer the local one, until `close`.
+
+        Call this again for each event of a watch. Holdfast changes no member without one.
+        """
+        self._quiet_intervals = 0
         if self._settings.managed and self._member_task is None:
             self._member_task = asyncio.create_task(self._refresh_endpoints())
 
     async def _refresh_endpoints(self) -> None:
         while not self.closed:
             await schedule.delay(self._timeouts.dcs_member_refresh_interval_ms / 1000)
+            self._quiet_intervals += 1
+            is_at_home = self._endpoints[self._preferred] == self._local_endpoint
+            if is_at_home and self._quiet_intervals > 2 and self._quiet_intervals % _QUIET_REFRESH_FACTOR:
+                continue
             try:
                 members = await self.list_members()
             except (HoldfastError, EtcdRejectedError):
+                self._quiet_intervals = 0
                 continue  # the watch reports it
             # Former members are dropped, because after a forced failover they can form a second etcd cluster.
             urls = {url for member in members for url in member.client_urls}
@@ -357,6 +374,8 @@ class EtcdGateway:
     async def close(self) -> None:
         self.closed = True
         await cancel_and_wait(self._member_task)
+        for stream in self._renewal_streams.values():
+            stream.close()
         if self._session is not None:
             await self._session.close()
 
@@ -391,7 +410,32 @@ class EtcdGateway:
         token = await self._refresh_token(endpoint, token)
         return await self._post(endpoint, path, body, token)
 
+    async def _renew_on_stream(self, endpoint: str, body: JsonObject) -> JsonObject:
+        """Exchange one renewal for its response; raise `StreamBrokenError`.
+
+        A stream with an unanswered renewal is never used again, or the late response would confirm a later renewal.
+        """
+        async with self._renewal_locks[endpoint]:
+            stream = self._renewal_streams.pop(endpoint, None)
+            if stream is None:
+                stream = await GatewayStream(self, endpoint, RENEWAL_PATH, body).open()
+            else:
+                stream.send(body)
+            try:
+                response = await stream.receive(None)
+                if response is None or response.get("ID") != body["ID"]:
+                    raise StreamBrokenError(f"{endpoint}: the response is not for lease {body['ID']}")
+            except BaseException:
+                stream.close()
+                raise
+            self._renewal_streams[endpoint] = stream
+            return response
+
     async def _post(self, endpoint: str, path: str, body: JsonObject, token: str | None) -> JsonObject:
+        if path == RENEWAL_PATH:
+            # The stream may have broken long ago. If the cause remains, the single request fails with it.
+            with contextlib.suppress(StreamBrokenError):
+                return await self._renew_on_stream(endpoint, body)
         async with self._get_session().post(endpoint + path, json=body, headers=_build_headers(token)) as response:
             raw = await response.read()
             if response.status != 200:
@@ -545,7 +589,7 @@ class EtcdGateway:
 
 
 class GatewayStream:
-    """A bidirectional stream of JSON objects. If it breaks, the gateway moves to the next endpoint."""
+    """A bidirectional stream of JSON objects. If it breaks in ``async with``, the next endpoint is preferred."""
 
     def __init__(self, gateway: EtcdGateway, endpoint: str, path: str, first_message: JsonObject) -> None:
         self.endpoint = endpoint
@@ -556,19 +600,25 @@ class GatewayStream:
         self._pending = bytearray()
         self.send(first_message)
 
+    async def open(self) -> Self:
+        self._response = await self._gateway.open_stream(self.endpoint, self._path, self._body())
+        return self
+
+    def close(self) -> None:
+        if self._response is not None:
+            self._response.close()
+
     async def __aenter__(self) -> Self:
         try:
-            self._response = await self._gateway.open_stream(self.endpoint, self._path, self._body())
+            return await self.open()
         except StreamBrokenError:
             self._gateway.rotate_endpoint(self.endpoint)
             raise
-        return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, StreamBrokenError):
             self._gateway.rotate_endpoint(self.endpoint)
-        if self._response is not None:
-            self._response.close()
+        self.close()
 
     def send(self, message: JsonObject) -> None:
         self._outgoing.put_nowait(json.dumps(message).encode() + b"\n")
@@ -577,7 +627,7 @@ class GatewayStream:
         while True:
             yield await self._outgoing.get()
 
-    async def receive(self, timeout_s: float) -> JsonObject | None:
+    async def receive(self, timeout_s: float | None) -> JsonObject | None:
         """Return the next object, or None on timeout; raise `StreamBrokenError`."""
         assert self._response is not None
         searched = 0
@@ -587,7 +637,7 @@ class GatewayStream:
                     searched = len(self._pending)
                     chunk = await self._response.content.readany()
                     if not chunk:
-                        raise StreamBrokenError(f"{self.endpoint}: etcd ended the watch")
+                        raise StreamBrokenError(f"{self.endpoint}: etcd ended the stream")
                     self._pending += chunk
         except TimeoutError:
             return None
@@ -597,7 +647,7 @@ class GatewayStream:
         del self._pending[: end + 1]
         message = _parse_json_object(line) if line else {}
         if message is None:
-            raise StreamBrokenError(f"{self.endpoint}: invalid JSON in a watch response")
+            raise StreamBrokenError(f"{self.endpoint}: invalid JSON in a stream")
         if "error" in message:
             raise StreamBrokenError(f"{self.endpoint}: {_parse_error(line, 200).message}")
         result = message.get("result", {})

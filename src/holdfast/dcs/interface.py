@@ -135,7 +135,7 @@ class Dcs(Protocol):
         ...
 
     async def keep_alive(self, lease: DcsLease) -> bool:
-        """Renew a lease; return False if it has expired."""
+        """Renew a lease from a time after the start of this call; return False if it has expired."""
         ...
 
     async def revoke_lease(self, lease: DcsLease) -> None:

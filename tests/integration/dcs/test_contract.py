@@ -129,6 +129,23 @@ async def test_revoking_lease_deletes_keys_immediately(harness: DcsHarness, keys
     assert not await dcs.keep_alive(lease)
 
 
+async def test_concurrent_and_cancelled_renewals_get_their_own_responses(harness: DcsHarness) -> None:
+    dcs = harness.connect()
+    kept, revoked = await dcs.grant_lease(300), await dcs.grant_lease(300)
+    await dcs.revoke_lease(revoked)
+    assert await asyncio.gather(*map(dcs.keep_alive, [kept, revoked] * 5)) == [True, False] * 5
+    for steps in range(10):
+        lease = await dcs.grant_lease(300)
+        assert await dcs.keep_alive(lease)
+        abandoned = asyncio.create_task(dcs.keep_alive(lease))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        abandoned.cancel()
+        await asyncio.wait((abandoned,))
+        await dcs.revoke_lease(lease)
+        assert not await dcs.keep_alive(lease)
+
+
 @pytest.mark.extended
 async def test_renewed_lease_does_not_expire(harness: DcsHarness, keys: DcsKeys) -> None:
     dcs = harness.connect()

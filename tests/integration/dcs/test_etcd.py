@@ -9,7 +9,9 @@ import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest import mock
 
+import aiohttp
 import pytest
 import structlog.testing
 
@@ -204,6 +206,38 @@ async def test_watch_fails_over_to_another_member_without_gaps(
     three_members[1].start()
     await last_watcher.until_live()
     assert last_watcher.count(WatchResync) == 1
+
+
+async def test_renewals_share_one_request_and_outlast_a_restart(own_etcd: EtcdProcess, etcd_client: MakeClient) -> None:
+    dcs = etcd_client(own_etcd.settings())
+    leases = [await dcs.grant_lease(300) for _ in range(3)]
+    with mock.patch.object(
+        aiohttp.ClientRequest, "send", autospec=True, side_effect=aiohttp.ClientRequest.send
+    ) as send:
+        assert all(await asyncio.gather(*map(dcs.keep_alive, leases * 5)))
+    assert send.call_count == 1
+    own_etcd.stop()
+    await asyncio.to_thread(own_etcd.start)
+    assert await dcs.keep_alive(leases[0])
+
+
+async def test_renewal_leaves_a_silent_member_before_its_timeout(
+    three_members: list[EtcdProcess], etcd_client: MakeClient
+) -> None:
+    statuses = [await member.post("/v3/maintenance/status", {}) for member in three_members]
+    followers = [m for m, s in zip(three_members, statuses, strict=True) if s["leader"] != s["header"]["member_id"]]
+    settings = DcsSettings(endpoints=tuple(member.url for member in followers))
+    dcs = etcd_client(settings, Timeouts(dcs_request_timeout_ms=60_000))
+    lease = await dcs.grant_lease(300)
+    assert await dcs.keep_alive(lease)
+    silent = followers[dcs._gateway._preferred]
+    silent.signal(signal.SIGSTOP)
+    try:
+        async with asyncio.timeout(10):
+            assert await dcs.keep_alive(lease)
+        assert silent.url not in dcs._gateway._renewal_streams
+    finally:
+        silent.signal(signal.SIGCONT)
 
 
 async def test_leases_survive_etcd_restart(own_etcd: EtcdProcess, keys: DcsKeys, etcd_client: MakeClient) -> None:

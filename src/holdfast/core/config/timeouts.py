@@ -254,7 +254,7 @@ class Timeouts(Extensible):
     dcs_wait_log_interval_ms: ClassVar[int] = 10_000
     """Interval at which a starting process logs why it is still waiting for etcd."""
     dcs_member_refresh_interval_ms: ClassVar[int] = 3000
-    """Interval at which a process with ``dcs.managed`` reads etcd's member list."""
+    """Interval at which a process with ``dcs.managed`` reads etcd's member list after a change of any key."""
     dcs_leader_check_interval_ms: ClassVar[int] = 2000
     """Interval at which the primary's agent checks whether etcd's leader is on its host."""
     manual_failover_grace_ms: ClassVar[int] = 10_000
