@@ -47,6 +47,7 @@ OPERATIONS: Final = {
     "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
     "GET /fresh": Operation("Return the `epoch` and, as `fresh_for_ms`, how long no other node can be primary."),
     "GET /node": Operation("Return the node's state and findings.", response=NodeReport),
+    "GET /node-stream": Operation("Open a WebSocket that sends the node's state on request. Internal to the agents."),
     "GET /policy": Operation("Return the cluster's policy.", response=Policy),
     "GET /policy-copy": describe_download("Download the agent's copy of the policy. Internal to the commands."),
     "GET /topology": Operation("Return the cluster's processes and their addresses.", response=ClusterTopology),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import re
@@ -33,7 +34,7 @@ from holdfast.api.service import (
     list_feature_routes,
 )
 from holdfast.core.config.settings import ApiSettings
-from holdfast.core.config.timeouts import MAX_LEASE_MS
+from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S, MAX_LEASE_MS
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.drain import SESSIONS_PATH, AffectedSessions, DrainOptions
 from holdfast.core.model.errors import (
@@ -44,7 +45,7 @@ from holdfast.core.model.errors import (
     StoredStateError,
 )
 from holdfast.core.model.event import Event, HlcTimestamp
-from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.node_report import REPORT_STREAM_PATH, NodeReport
 from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.model.requester import CLOCK_HEADER, EPOCH_HEADER
 from holdfast.core.model.role_lookup import LOGIN_PATHS
@@ -141,6 +142,7 @@ class AgentApi:
         self._sample_replication = progress
         self._event_counts = events
         self._feature_metrics = feature_metrics
+        self._report_streams: set[asyncio.Transport] = set()
         self._exposition = cache_under_load(self._render_metrics)
         service_routes = [
             HttpRoute(method, path, handler, self._operator_tokens if needs_cluster_token else self._read_tokens)
@@ -177,6 +179,7 @@ class AgentApi:
         return [
             HttpRoute("GET", "/events", self._handle_events, read_tokens),
             HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
+            HttpRoute("GET", REPORT_STREAM_PATH, self._stream_reports, operator_tokens),
             HttpRoute("GET", SESSIONS_PATH, self._handle_sessions, operator_tokens),
             HttpRoute("POST", "/switchover", self._wrap_control_handler(self._handle_switchover), operator_tokens),
             HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
@@ -197,6 +200,8 @@ class AgentApi:
         await _start_server(self.server, self._settings)
 
     async def stop(self) -> None:
+        for transport in self._report_streams:  # the server would wait for them, and the peers for a timeout
+            transport.abort()
         await self.server.stop()
 
     def _clock_headers(self) -> dict[str, str]:
@@ -243,6 +248,24 @@ class AgentApi:
         if control.is_policy_unreadable:
             return web.Response(status=503, text="the agent cannot read the policy: see its log\n")
         return web.json_response(body=control.policy().to_json())
+
+    async def _stream_reports(self, request: web.Request) -> web.StreamResponse:
+        """Send a line with the clock and a new report, first unasked and then once for each message."""
+        transport = request.transport
+        if transport is None or not self._backend.has_polled():
+            return web.Response(status=503, text=NOT_READY_MESSAGE)
+        socket = web.WebSocketResponse(compress=False, receive_timeout=HTTP_KEEPALIVE_S)
+        self._report_streams.add(transport)
+        try:
+            with contextlib.suppress(OSError):  # the peer has disconnected, or has been idle
+                await socket.prepare(request)
+                while not socket.closed:
+                    clock = self._clock_headers().get(CLOCK_HEADER, "")
+                    await socket.send_bytes(f"{clock}\n".encode() + self._backend.build_report().to_json())
+                    await socket.receive()
+        finally:
+            self._report_streams.discard(transport)
+        return socket
 
     async def _handle_events(self, request: web.Request) -> web.StreamResponse:
         lines = b"\n".join(event.to_json() for event in self._backend.recent_events())

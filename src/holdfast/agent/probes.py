@@ -7,6 +7,7 @@ import contextlib
 import errno
 from base64 import b64encode
 from collections.abc import Callable
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import urlsplit
@@ -23,7 +24,7 @@ from holdfast.core.model.cluster_state import BARRIER_NAME, Member, NodeRecord
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import HlcTimestamp
-from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.node_report import REPORT_STREAM_PATH, NodeReport
 from holdfast.core.model.region import REGION_PATH, RegionReport
 from holdfast.core.model.requester import CLOCK_HEADER
 from holdfast.core.model.server_view import Upstream
@@ -34,6 +35,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import Connection, connect
 from holdfast.postgres.tls import build_verification_options
+from holdfast.system.clock import monotonic_ms
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
@@ -41,6 +43,8 @@ from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
+_STREAM_RETRY_MS = 30_000
+"""Time for which a peer that has refused a stream gets single requests."""
 _SLOW_LOGIN_S = 0.3
 _ACCEPTS_SCRAM_KEYS = psycopg.pq.version() >= 180_000
 """See the parameter ``scram_client_key`` of libpq. It works with any version of the server."""
@@ -60,7 +64,7 @@ class PeerClient(Protocol):
     """A client for other agents."""
 
     async def fetch_report(self, api_url: str) -> NodeReport:
-        """Return the node's report.
+        """Return a report that the node has built after the start of this call.
 
         Raises OSError or TimeoutError without a response, and StoredStateError for an unreadable one.
         """
@@ -109,6 +113,9 @@ class HttpPeerClient:
         self._log_limit = LogRateLimiter(lines=1)
         self._retry_timeouts: dict[str, Backoff] = {}
         self._session: aiohttp.ClientSession | None = None
+        self._streams: dict[str, aiohttp.ClientWebSocketResponse] = {}
+        """By address, the streams on which every request has been answered."""
+        self._stream_retry_ms: dict[str, int] = {}
 
     async def is_host_silent(self, api_url: str) -> bool:
         url = urlsplit(api_url)
@@ -123,12 +130,8 @@ class HttpPeerClient:
     async def fetch_report(self, api_url: str) -> NodeReport:
         url = build_api_url(api_url, "/node")
         try:
-            async with self._limit(url, self._timeouts.peer_timeout_ms), self._get_session().get(url) as response:
-                if mismatch := describe_version_mismatch(api_url, response.status, response.headers):
-                    self._log_limit.write(log.error, "peer.incompatible", error=mismatch)
-                response.raise_for_status()
-                self._update_clock(response)
-                return NodeReport.from_json(await response.read())
+            async with self._limit(url, self._timeouts.peer_timeout_ms):
+                return NodeReport.from_json(await self._read_stream(api_url) or await self._read_page(api_url, url))
         except aiohttp.ClientSSLError as error:
             self._log_limit.write(log.error, "peer.tls_failed", error=str(error))
             raise OSError(str(error)) from error
@@ -137,6 +140,52 @@ class HttpPeerClient:
         except aiohttp.ClientError as error:
             raise OSError(str(error)) from error
 
+    async def _read_stream(self, api_url: str) -> bytes | None:
+        """Return a report, or None if the stream is refused or has broken, possibly long ago.
+
+        A stream with an unanswered request is never used again, or the late report would be taken for a new one.
+        """
+        stream = self._streams.pop(api_url, None)
+        is_new = stream is None
+        if stream is None and (stream := await self._open_stream(api_url)) is None:
+            return None
+        try:
+            with contextlib.suppress(aiohttp.ClientError, OSError):
+                if not is_new:
+                    await stream.send_bytes(b"")
+                if isinstance(message := (await stream.receive()).data, bytes):
+                    self._streams.setdefault(api_url, stream)
+                    clock, _, report = message.partition(b"\n")
+                    self._update_clock(clock.decode(errors="replace"))
+                    return report
+        finally:
+            if self._streams.get(api_url) is not stream:
+                await stream.close()
+        return None
+
+    async def _open_stream(self, api_url: str) -> aiohttp.ClientWebSocketResponse | None:
+        # The stream of a removed node would otherwise keep its place in the connection pool.
+        for url in [url for url, stream in self._streams.items() if stream.get_extra_info("socket") is None]:
+            if ended := self._streams.pop(url, None):
+                await ended.close()
+        if monotonic_ms() >= self._stream_retry_ms.get(api_url, 0):
+            try:
+                return await self._get_session().ws_connect(build_api_url(api_url, REPORT_STREAM_PATH))
+            except aiohttp.WSServerHandshakeError as error:
+                if error.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                    raise
+                self._stream_retry_ms[api_url] = monotonic_ms() + _STREAM_RETRY_MS
+        return None
+
+    async def _read_page(self, api_url: str, url: str) -> bytes:
+        """Request the public report, which a peer also serves if it is release 0.3 or has another token."""
+        async with self._get_session().get(url) as response:
+            if mismatch := describe_version_mismatch(api_url, response.status, response.headers):
+                self._log_limit.write(log.error, "peer.incompatible", error=mismatch)
+            response.raise_for_status()
+            self._update_clock(response.headers.get(CLOCK_HEADER))
+            return await response.read()
+
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         body = {"leader": leader.application_name, "epoch": epoch, "duration_ms": self._timeouts.leader_lease_ms}
         body["api_url"] = api_url
@@ -144,7 +193,7 @@ class HttpPeerClient:
         timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)  # the lease runs meanwhile
         try:
             async with self._get_session().post(url, json=body, timeout=timeout) as response:
-                self._update_clock(response)
+                self._update_clock(response.headers.get(CLOCK_HEADER))
                 return response.status == 200
         except (aiohttp.ClientError, OSError, TimeoutError):
             return False
@@ -167,7 +216,7 @@ class HttpPeerClient:
             async with limit, self._get_session().get(url, params={"tag": tag}) as response:
                 if not response.ok:
                     raise OSError(f"status {response.status}: {(await response.text()).strip()[:200]}")
-                self._update_clock(response)
+                self._update_clock(response.headers.get(CLOCK_HEADER))
                 return RegionReport.from_json(await response.read())
         except aiohttp.ClientError as error:
             raise OSError(str(error)) from error
@@ -187,10 +236,10 @@ class HttpPeerClient:
         """Return the timeout of a request. A timeout closes the connection, so the retry also needs a TLS handshake."""
         return Wait(self._retry_timeouts.setdefault(url, Backoff(timeout_ms / 1000)))
 
-    def _update_clock(self, response: aiohttp.ClientResponse) -> None:
-        if (header := response.headers.get(CLOCK_HEADER)) is not None:
+    def _update_clock(self, timestamp: str | None) -> None:
+        if timestamp:
             try:
-                self._on_peer_clock(HlcTimestamp.parse(header))
+                self._on_peer_clock(HlcTimestamp.parse(timestamp))
             except StoredStateError as error:
                 log.debug("clock.unreadable", error=str(error))
 
@@ -205,6 +254,7 @@ class HttpPeerClient:
         if self._session is not None:
             session = self._session
             self._session = None
+            self._streams.clear()
             await session.close()
 
 

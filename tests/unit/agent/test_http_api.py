@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import sys
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +20,7 @@ from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.run import _run_until_stopped, assemble_witness
 from holdfast.agent.witness import Witness
 from holdfast.core.config.settings import WitnessSettings
+from holdfast.core.model.event import HlcTimestamp
 from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha.growth import MemberAnnouncement
@@ -44,6 +48,7 @@ RETURNS_DATA = {
     "/upgrade/package",
     "/wal/segment",
     "/sessions",
+    "/node-stream",
     "/worker",
     "/role",
     "/role/check",
@@ -201,6 +206,62 @@ async def test_voter_at_the_address_of_another_neither_reports_nor_grants_for_it
     finally:
         await monitor.close()
         await api.stop()
+
+
+@pytest.fixture
+async def reporting(settings: WitnessSettings, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AgentApi]:
+    """Provide a running API that numbers its reports in ``promised_epoch``."""
+    witness, api = compose(settings)
+    numbers = itertools.count(1)
+    monkeypatch.setattr(witness, "has_polled", lambda: True)
+    monkeypatch.setattr(witness, "build_report", lambda: replace(report(N1), promised_epoch=next(numbers)))
+    monkeypatch.setattr(api, "_clock", lambda: HlcTimestamp(7))
+    await api.start()
+    yield api
+    await api.stop()
+
+
+@pytest.mark.parametrize(("token", "streams"), [("operator", 1), ("outdated", 0)])
+async def test_each_report_is_new_with_or_without_a_stream(
+    token: str, streams: int, reporting: AgentApi, settings: WitnessSettings
+) -> None:
+    clocks: list[HlcTimestamp] = []
+    timeouts = settings.timeouts.model_copy(update={"peer_timeout_ms": 10_000})
+    client = HttpPeerClient(timeouts, token, clocks.append)
+    try:
+        assert [(await client.fetch_report(settings.api.url)).promised_epoch for _ in range(3)] == [1, 2, 3]
+        assert len(reporting._report_streams) == streams
+    finally:
+        await client.close()
+    assert clocks == [HlcTimestamp(7)] * 3
+
+
+async def test_stopped_agent_is_refused_at_the_first_attempt(reporting: AgentApi, settings: WitnessSettings) -> None:
+    client = HttpPeerClient(settings.timeouts.model_copy(update={"peer_timeout_ms": 10_000}), "operator")
+    try:
+        await client.fetch_report(settings.api.url)
+        await reporting.stop()
+        with pytest.raises(ConnectionRefusedError):
+            await client.fetch_report(settings.api.url)
+    finally:
+        await client.close()
+
+
+async def test_late_report_does_not_answer_the_next_request(reporting: AgentApi, settings: WitnessSettings) -> None:
+    client = HttpPeerClient(settings.timeouts, "operator")
+    try:
+        await client.fetch_report(settings.api.url)
+        (stream,) = client._streams.values()
+        assert stream._conn is not None
+        assert stream._conn.transport is not None
+        stream._conn.transport.pause_reading()
+        async with asyncio.timeout(5):  # closing the stream must not wait for the peer
+            with contextlib.suppress(TimeoutError):
+                await client.fetch_report(settings.api.url)
+                pytest.fail("the report has arrived")
+        assert (await client.fetch_report(settings.api.url)).promised_epoch == 3
+    finally:
+        await client.close()
 
 
 @pytest.mark.parametrize(("token", "count"), [("operator", 1), ("reader", 0)])

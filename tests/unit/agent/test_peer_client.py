@@ -1,4 +1,4 @@
-"""Requests to a peer that is slower than the timeout."""
+"""Requests to a peer that is slower than the timeout, and has no report stream, like release 0.3."""
 
 import asyncio
 import contextlib

@@ -16,6 +16,7 @@ from holdfast.core.model.rehearsal import RehearsalReport
 from holdfast.core.model.repair import RepairReport
 from holdfast.core.model.server_view import ServerStatus
 
+REPORT_STREAM_PATH = "/node-stream"
 DEFAULT_DISK_LOW_BYTES = 1024**3
 
 
