@@ -14,7 +14,8 @@ from holdfast.agent.health_monitor import HealthMonitor
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.dcs.interface import DcsEntry, KeyPut
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.dcs.interface import DcsEntry, DcsLease, KeyPut
 from holdfast.ha.read_fencing import compute_read_lease_ms
 from holdfast.proxy.routing.read_lease import CLOCK_DRIFT_FACTOR, ReadLease
 from holdfast.proxy.routing.router import Routing
@@ -28,6 +29,21 @@ STEP_S = 0.02
 
 class SlowDcs(MemoryDcs):
     delay_s = 0.0
+    is_deposed = False
+    """True for a member that still renews leases, but can answer no linearizable read."""
+    is_outdated = False
+    """True for such a member while the others work: its renewals have no effect, and a read moves on to another."""
+    reads = 0
+
+    async def keep_alive(self, lease: DcsLease) -> bool:
+        return self.is_outdated or await super().keep_alive(lease)
+
+    async def get(self, key: str) -> DcsEntry | None:
+        if self.is_deposed:
+            raise DcsUnavailableError("no quorum")
+        self.is_outdated = False
+        self.reads += 1
+        return await super().get(key)
 
     async def _simulate_response(self) -> None:
         await asyncio.sleep(self.delay_s)
@@ -51,9 +67,9 @@ class Setup:
         for member in (N1, N2):
             record = NodeRecord(member, NodeState.STANDBY, 1, member.node, 5432, "")
             self.apply(KeyPut(DcsEntry(KEYS.nodes + member.node, record.to_json(), 1)))
-        self.lease = LeaseWithoutAgent(
-            "p", "main", self.dcs, self.routing, Timeouts(), self.apply, lambda: None, self.loop.time, host="n1"
-        )
+        self.has_clients = True
+        arguments = "p", "main", self.dcs, self.routing, Timeouts(), self.apply, lambda: None, self.loop.time
+        self.lease = LeaseWithoutAgent(*arguments, host="n1", has_clients=lambda: self.has_clients)
         self.process = SimulatedProcess("p")
         self.loop.spawn(self.process, self.lease.run())
 
@@ -74,7 +90,7 @@ class Setup:
         for _ in range(round(duration_s / STEP_S)):
             self.loop.run_until(self.loop.time() + STEP_S)
             was_valid &= self.lease.deadline.is_valid()
-            if self.lease.deadline.is_valid():
+            if self.has_clients and self.lease.deadline.is_valid():
                 assert any(epoch <= self.routing.epoch for epoch in self.list_epochs())
         return was_valid
 
@@ -96,6 +112,62 @@ def test_only_the_lease_on_the_primarys_host_ends_within_a_second(
     setup.loop.freeze(setup.process)
     setup.run(1)
     assert setup.list_epochs() == remaining
+
+
+def test_first_client_causes_the_deferred_read_and_no_lapse(setup: Setup) -> None:
+    setup.has_clients = False
+    setup.promote(N1)
+    setup.run(12)
+    for wait_s in (3, 3.1, 3.2, 3.3):
+        setup.has_clients = False
+        reads = setup.dcs.reads
+        assert setup.run(wait_s)
+        assert setup.dcs.reads == reads
+        setup.has_clients = True
+        setup.loop.spawn(setup.process, setup.lease.confirm())
+        assert setup.run(2)
+
+
+@pytest.mark.parametrize("logs_in", [False, True])
+def test_no_client_relies_on_the_renewals_of_a_deposed_member(setup: Setup, logs_in: bool) -> None:
+    setup.has_clients = False
+    setup.promote(N2)
+    setup.run(1)
+    setup.dcs.is_deposed = True
+    assert setup.run(3)
+    setup.has_clients = True
+    if logs_in:
+        setup.loop.spawn(setup.process, setup.lease.confirm())
+    else:
+        setup.lease.discard_unconfirmed()
+    for _ in range(100):
+        assert not setup.run(STEP_S)
+
+
+@pytest.mark.parametrize("logs_in", [False, True])
+def test_no_client_relies_on_a_record_that_has_expired_at_the_other_members(setup: Setup, logs_in: bool) -> None:
+    setup.has_clients = False
+    setup.promote(N2)
+    setup.run(1)
+    setup.dcs.is_outdated = True
+    assert setup.run(4)
+    assert not setup.list_epochs()
+    setup.has_clients = True
+    if logs_in:
+        setup.loop.spawn(setup.process, setup.lease.confirm())
+    else:
+        setup.lease.discard_unconfirmed()
+    setup.run(1)
+    assert setup.run(3)
+
+
+def test_deposed_member_ends_the_lease_without_clients_too(setup: Setup) -> None:
+    setup.has_clients = False
+    setup.promote(N2)
+    setup.run(1)
+    setup.dcs.is_deposed = True
+    setup.run(12)
+    assert not setup.lease.deadline.is_valid()
 
 
 def test_lease_is_longer_while_renewals_are_slow(setup: Setup) -> None:

@@ -122,6 +122,8 @@ class ProxyContext(Protocol):
 
     def has_client_capacity(self, client: ProxyClient) -> bool: ...
 
+    async def confirm_read_lease(self) -> None: ...
+
     def register_session(self, session: Session) -> None: ...
 
     def unregister_session(self, session: Session) -> None: ...
@@ -409,6 +411,7 @@ class ProxyClient(asyncio.Protocol):
             self._can_restart_login = True
             self._must_restart_login = False
             try:
+                await self._context.confirm_read_lease()
                 return await step()
             except asyncio.CancelledError:
                 if not self._must_restart_login or task.uncancel():

@@ -297,7 +297,7 @@ class Proxy:
             self._apply_dcs_change,
             self._refresh_routing,
             host=settings.proxy.host,
-            has_clients=lambda: bool(self._sessions),
+            has_clients=lambda: bool(self._sessions or self.clients),
         )
 
     def _create_monitors(self, dcs: Dcs, keys: DcsKeys) -> None:
@@ -683,8 +683,12 @@ class Proxy:
     def publish_client_count(self) -> None:
         self.group.publish(WorkerGauge.CLIENTS, len(self.clients) - len(self.pending_logins))
 
+    async def confirm_read_lease(self) -> None:
+        await self._read_lease.confirm()
+
     def register_session(self, session: Session) -> None:
         """Make the session known to cancel requests, rerouting and the admin console."""
+        self._read_lease.discard_unconfirmed()  # a session from another process or cluster has not logged in here
         self._sessions[session.process_id, session.cancel_key] = session
         session.endpoint.databases.get(session.login.database).is_used = True
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from typing import Any
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
 
+from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.interface import KeyDeleted, KeyPut
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
@@ -128,6 +130,18 @@ async def test_retried_renewal_writes_its_record_before_reading_the_cluster_stat
     await cluster.start()
     await wait_for_acknowledgment(cluster, 1)
     assert written[:3] == [b"0", b"0", b"1"]
+
+
+async def test_first_client_is_not_served_on_renewals_that_no_read_has_confirmed(
+    cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    lease = (await cluster.start(proxy_lease_s=1, hold_timeout_ms=100))._read_lease
+    await wait_for_acknowledgment(cluster, 1)
+    await until(lambda: lease._confirmed_until_s < lease.deadline.now_s() < lease.deadline.expires_s)
+    monkeypatch.setattr(cluster.dcs, "get", AsyncMock(side_effect=DcsUnavailableError("no quorum")))
+    with pytest.raises(psycopg.OperationalError, match=r"could not confirm .* that the primary has not been replaced"):
+        await cluster.connect()
 
 
 async def test_error_names_the_lease_if_the_primary_may_be_reachable(cluster: Cluster, shared_primary: Server) -> None:

@@ -9,11 +9,15 @@ extends the lease.
 The proxy on the primary's host is lost together with the primary. It uses a lease that expires while that failure is
 being detected, unless its renewals are too slow for one. A proxy whose lease keeps lapsing, or stays lapsed while its
 renewals fail, requests a longer one, for which a candidate then waits.
+
+A renewal proves nothing until a linearizable read has followed it, because a deposed etcd leader can still answer it.
+A proxy without clients returns no results, and defers that read until a client logs in.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -44,6 +48,8 @@ _UNUSED_RENEWAL_FRACTION = 0.42
 """The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the primary's agent, relative to ``read_lease_ms``."""
+_MAX_DEFERRAL_S = 10
+"""Interval of reads without clients. They keep the etcd token valid, and reveal a member without a quorum."""
 _LAPSES_BEFORE_LONG_LEASE = 4
 """Consecutive signs that the lease is too short. A single outage or suspension causes up to three."""
 
@@ -81,7 +87,12 @@ class ReadLease:
         ``host`` is the proxy's address, in the form in which a node on the same host publishes its own.
         """
         self.deadline = LeaseDeadline(-math.inf, clock)
-        """Time until which no newer primary can be serving."""
+        """Time until which no newer primary can be serving. Call `discard_unconfirmed` before a new client uses it."""
+        self._confirmed_until_s = -math.inf
+        """The part of the deadline that rests on no deferred read."""
+        self._read_due_s = -math.inf
+        self._is_read_deferred = False
+        self._renewal_lock = asyncio.Lock()
         self._keys = DcsKeys(cluster)
         self._name = name
         self._host = host
@@ -112,6 +123,20 @@ class ReadLease:
             return None
         return round(-1000 * remaining_s)
 
+    async def confirm(self) -> None:
+        """End a deferral for a new client, who would otherwise wait for the next renewal."""
+        if self._confirmed_until_s < self.deadline.expires_s:
+            with contextlib.suppress(DcsUnavailableError, TimeoutError):
+                async with Wait.fixed(2 * self._timeouts.dcs_hedge_delay_ms / 1000), self._renewal_lock:
+                    if self._confirmed_until_s < self.deadline.expires_s:
+                        started_s = self.deadline.now_s()
+                        await self._rely_on(await self._renew(), started_s)
+            self.discard_unconfirmed()
+
+    def discard_unconfirmed(self) -> None:
+        """Shorten the deadline to what is proven. It stays proven for as long as ``has_clients`` returns True."""
+        self.deadline.expires_s = min(self.deadline.expires_s, self._confirmed_until_s)
+
     async def run(self) -> None:
         """Renew the lease through the DCS, or through the primary's agent if that fails, until cancelled."""
         async with asyncio.TaskGroup() as group:
@@ -125,7 +150,8 @@ class ReadLease:
         while True:
             started_s = self.deadline.now_s()
             try:
-                async with Wait.fixed(self._long_ttl_s if self._needs_long_lease else timeout.current_s):
+                limit_s = self._long_ttl_s if self._needs_long_lease else timeout.current_s
+                async with Wait.fixed(limit_s), self._renewal_lock:
                     record = await self._renew()
                     await self._rely_on(record, started_s)
             except (DcsUnavailableError, TimeoutError) as error:
@@ -189,7 +215,7 @@ class ReadLease:
             self._lapses = 0
         self._renewed_until_s = expires_s
         if not self._routing.is_standby_region:
-            self._extend_deadline(expires_s)
+            self._extend_deadline(expires_s, is_confirmed=not self._is_read_deferred)
         if self._replaced is not None:
             lease = self._replaced.lease
             self._replaced = None
@@ -214,8 +240,10 @@ class ReadLease:
     def _remaining_s(self) -> float:
         return self.deadline.expires_s - self.deadline.now_s()
 
-    def _extend_deadline(self, expires_s: float) -> None:
+    def _extend_deadline(self, expires_s: float, *, is_confirmed: bool = True) -> None:
         was_valid = self.deadline.is_valid()
+        proven_s = min(self._confirmed_until_s, self.deadline.expires_s)  # the deadline may have been shortened
+        self._confirmed_until_s = max(proven_s, expires_s) if is_confirmed else proven_s
         self.deadline.expires_s = max(self.deadline.expires_s, expires_s)
         if not was_valid and self.deadline.is_valid():
             self._on_valid()
@@ -246,16 +274,29 @@ class ReadLease:
             lease = await self._dcs.grant_lease(ttl_s)
             self._record = _EpochRecord(f"{self._keys.proxy_epoch(self._name)}/{lease.id:x}", lease, ttl_s)
         record = self._record
+        is_settled = record.epoch >= self._routing.local_epoch and self._replaced is None and self.deadline.is_valid()
+        if is_settled and not self._has_clients() and self.deadline.now_s() < self._read_due_s:
+            self._is_read_deferred = True
+            return record
+        if self._is_read_deferred:
+            # A deposed member may have answered until the record expired. The read finds one that has a quorum.
+            await self._read_cluster_state()
+            self._is_read_deferred = False
+            return await self._renew()
         if record.epoch < 0:  # also after an attempt that timed out between the two requests
             await self._dcs.put(record.key, b"0", record.lease)
             record.epoch = 0
-        entry = await self._dcs.get(self._keys.cluster_state)
-        if entry is not None:
-            self._apply_change(KeyPut(entry))
+        await self._read_cluster_state()
         if (epoch := self._routing.local_epoch) > record.epoch:
             await self._dcs.put(record.key, str(epoch).encode(), record.lease)
             record.epoch = epoch
         return record
+
+    async def _read_cluster_state(self) -> None:
+        entry = await self._dcs.get(self._keys.cluster_state)
+        if entry is not None:
+            self._apply_change(KeyPut(entry))
+        self._read_due_s = self.deadline.now_s() + _MAX_DEFERRAL_S
 
     async def _renew_from_primary(self) -> None:
         """Extend the deadline by the time for which the primary's quorum or lease rules out another primary."""
