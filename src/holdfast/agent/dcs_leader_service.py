@@ -15,7 +15,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.etcd_facts import EtcdMember, EtcdRaftStatus
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.ha.dcs_members import rank_leaders
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 
 log = structlog.get_logger(__name__)
 
@@ -41,6 +41,8 @@ class DcsLeaderService:
                     await self.check(local)
                 except HoldfastError as error:
                     log.debug("dcs.leader_not_moved", reason=str(error))
+                if not self._checks_as_leader and pacing.is_unused():
+                    await pacing.wait_if_idle()
 
     async def check(self, local: EtcdMembers) -> None:
         """Transfer the leadership if the ``local`` member has kept it for long enough. Raises `HoldfastError`.

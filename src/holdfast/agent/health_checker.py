@@ -20,6 +20,9 @@ from holdfast.ha.observation import Observation
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
+_IDLE_STANDBY_PROBE_INTERVAL_MS = 25_000
+"""Each probe costs every etcd member a disk flush, and the primary's already finds a fault of the whole etcd."""
+
 
 class HealthCheckTarget(Protocol):
     """An agent or a witness."""
@@ -98,6 +101,8 @@ class HealthChecker:
         if error is None and not self._voter.build_report().dcs_connected:
             error = "The watch on the cluster's keys is disconnected"
         self._voter.findings.replace("dcs health", self._checks.check_dcs(self._read_clock_ms(), error))
+        if error is None and o.server.status is ServerStatus.STANDBY and pacing.is_idle():
+            await pacing.pause(0, _IDLE_STANDBY_PROBE_INTERVAL_MS)
 
     async def _check_server(self, o: Observation) -> None:
         running = o.server.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY, ServerStatus.UNRESPONSIVE)

@@ -148,6 +148,7 @@ class ActivityService:
         self._get_topology = get_topology
         self._instance = instance
         self._token = token
+        self._is_unused = is_unused
         self._recorder = ActivityRecorder(instance, is_unused, on_sample)
         self.sampler = self._recorder.sampler
         self.add_lag = self._recorder.add_lag
@@ -200,7 +201,7 @@ class ActivityService:
         since_s: dict[str, int] = {}
         async with create_session(self._agent.settings.tls, ClientTimeout()) as http:
             while True:
-                await pacing.tick(ACTIVITY_SAVE_INTERVAL_MS)
+                await pacing.tick(FINE_STEP_S * 1000 if self._is_unused() else ACTIVITY_SAVE_INTERVAL_MS)
                 leader = self._agent.find_leader_record()
                 if leader is None or leader.member.node == self._instance.node:
                     continue
