@@ -92,6 +92,10 @@ class Bed:
             raise HostEnvironmentError("CPU weights require systemd on the hosts: run as root, with systemd-container")
         self._options = replace(self._options, cpu_group=create_cpu_group(self.root))
 
+    def delay_links(self, round_trip_ms: float) -> None:
+        """Add to the round trip between the hosts that are created later, in which a frame passes four links."""
+        self._options = replace(self._options, link_delay_ms=round_trip_ms / 4)
+
     def install_script(self, name: str, script: str) -> None:
         """Install a shell script in /usr/local/bin of all hosts."""
         path = self.shared / "bin" / name

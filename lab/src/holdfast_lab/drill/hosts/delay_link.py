@@ -10,6 +10,7 @@ import asyncio
 import fcntl
 import os
 import random
+import selectors
 import signal
 import struct
 import subprocess
@@ -106,7 +107,7 @@ class DelayQueue:
 
     def _write(self) -> None:
         self._timer = None
-        now = self._loop.time() + 0.0005
+        now = self._loop.time() + min(0.0005, (self._fixed_s + self._jitter_s) / 10)
         while self._queue and self._queue[0][0] <= now:
             _, frame = self._queue.popleft()
             try:
@@ -163,7 +164,9 @@ def main(arguments: Sequence[str]) -> None:
     jitter_ms, fixed_ms, seed, *ends = arguments
     numbers = [int(end) for end in ends]
     links = [TapLink(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
-    asyncio.run(forward_frames(links, float(jitter_ms), float(fixed_ms), int(seed)))
+    # epoll would round each delay up to a whole millisecond.
+    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.SelectSelector())) as runner:
+        runner.run(forward_frames(links, float(jitter_ms), float(fixed_ms), int(seed)))
 
 
 if __name__ == "__main__":

@@ -64,13 +64,14 @@ class BootOptions:
     """True if the host uses /usr of this machine."""
     cpu_group: Path | None = None
     """The parent of the hosts' CPU control groups, if they have any."""
+    link_delay_ms: float = 0
 
 
 class Host(NamespaceHost):
     """A host of a test bed. All methods block, and raise `HostEnvironmentError` if they fail."""
 
     def __init__(self, options: BootOptions, name: str, number: int, address: str, *, region: int) -> None:
-        super().__init__(name, number, address, region=region)
+        super().__init__(name, number, address, region=region, delay_ms=options.link_delay_ms)
         self.disk = options.root / "disks" / name
         self._options = options
         self._console = options.root / f"{name}.console"

@@ -14,12 +14,13 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_interface
 from pathlib import Path
+from typing import TypeVar
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.hosts.delay_link import LinkDelayProcess, TapLink, open_tap
@@ -35,6 +36,7 @@ _CLONE_NEWNET = 0x40000000
 _NAMESPACE_ENV_VAR = "HOLDFAST_DRILL_NAMESPACE"
 """Set to the PID of the process that entered the outer namespace, so that it matches after exec but not in a child."""
 _MAC_PREFIX = "02:48:46:00"
+_Result = TypeVar("_Result")
 
 REQUIRED_PROGRAMS = ("unshare", "nsenter", "ip", "bridge", "tc")
 LOOPBACK_HINT = "primary-crash runs without them: holdfast lab drill run primary-crash --on loopback"
@@ -133,13 +135,20 @@ class NamespaceHost:
     An address outside 10.77.0.0/16 has its own subnet (/24 or /64), whose first address is the clients' host as router.
     """
 
-    def __init__(self, name: str, number: int, address: str, *, uses_tap: bool = False, region: int = 0) -> None:
-        """Create the host. With `uses_tap`, a `LinkDelayProcess` must forward the frames of `tap_link`."""
+    def __init__(
+        self, name: str, number: int, address: str, *, uses_tap: bool = False, region: int = 0, delay_ms: float = 0
+    ) -> None:
+        """Create the host. With `uses_tap`, a `LinkDelayProcess` must forward the frames of `tap_link`.
+
+        With `delay_ms`, the host has such a process itself, which delays each direction of its link.
+        """
         self.name = name
         self.address = address
         self.mac_address = f"{_MAC_PREFIX}:{region:02x}:{number:02x}"
         self.tap_link: TapLink | None = None
-        self._uses_tap = uses_tap
+        self._uses_tap = uses_tap or delay_ms > 0
+        self._delay_ms = delay_ms
+        self._forwarder: LinkDelayProcess | None = None
         self._number = number
         self._region = region
         self._namespace: int | None = None
@@ -159,6 +168,8 @@ class NamespaceHost:
             inner = f"inner-{self._number}"
             self.tap_link = TapLink(host=open_tap(inner), switch=open_tap(self._port))
             _run("ip", "link", "set", inner, "netns", self._netns, "name", "eth0")
+            if self._delay_ms:
+                self._forwarder = LinkDelayProcess([self.tap_link], 0.0, seed=1, fixed_ms=self._delay_ms)
         else:
             _run("ip", "link", "add", self._port, "type", "veth", "peer", "name", "eth0", "netns", self._netns)
         _run("ip", "link", "set", self._port, "master", BRIDGES[self._region], "up")
@@ -190,6 +201,7 @@ class NamespaceHost:
         if not self.is_on:
             return 0
         _run("ip", "link", "del", self._port)
+        self._close_tap()
         killed = self.kill()
         if self._namespace is not None:
             os.close(self._namespace)
@@ -209,6 +221,12 @@ class NamespaceHost:
                 subprocess.run(["ip", "link", "del", self._port], env=_environment(), capture_output=True, check=False)
             os.close(self._namespace)
             self._namespace = None
+        self._close_tap()
+
+    def _close_tap(self) -> None:
+        if self._forwarder is not None:
+            self._forwarder.close()
+            self._forwarder = None
         if self.tap_link is not None:
             os.close(self.tap_link.host)
             os.close(self.tap_link.switch)
@@ -221,6 +239,11 @@ class NamespaceHost:
     def wrap_command(self, *command: str) -> list[str]:
         """Return the command line that runs `command` with the network of this host and the files of this machine."""
         return [_find_program("nsenter"), f"--net={self._netns}", *command]
+
+    def call(self, function: Callable[..., _Result], *arguments: object) -> _Result:
+        """Call a function in a thread whose new sockets belong to this host."""
+        with ThreadPoolExecutor(1, initializer=_join_network, initargs=(self._namespace or -1,)) as thread:
+            return thread.submit(function, *arguments).result()
 
     def _configure(self, *command: str) -> None:
         _run(*self.wrap_command(*command))
