@@ -39,6 +39,7 @@ nav:
           - admin/ansible.md
           - admin/setup.md
           - admin/one-address.md
+          - admin/sidecars.md
           - admin/kubernetes.md
           - admin/sizing.md
           - admin/adoption.md

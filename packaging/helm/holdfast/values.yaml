@@ -51,6 +51,11 @@ proxy:
   # Further DNS names and addresses for the proxies' certificate.
   certificateNames: []
 
+# The proxies that run in your applications' pods, with the only roles that each may serve. Each has the Secret
+# RELEASE-sidecar-NAME. They need the bundled etcd.
+sidecarProxies: {}
+#   web: {roles: [app]}
+
 etcd:
   storage:
     size: 4Gi

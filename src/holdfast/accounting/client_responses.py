@@ -27,7 +27,7 @@ from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, parse_commit_time_ms
 from holdfast.core.model.quoting import format_name
-from holdfast.dcs.event_order import find_subpartition
+from holdfast.dcs.event_order import find_scope, find_subpartition
 from holdfast.dcs.interface import MAX_EVENTS
 
 _CLOCK_SKEW_MS: Final = 1000
@@ -69,7 +69,8 @@ class _EpochEvidence:
         self._first_sent_ms: dict[str, float] = {}
         first_commit_ms = min(parse_commit_time_ms(t.committed_at) or 0 for t in lost)
         for commits in self._read(events, INTERRUPTED_EVENT, InterruptedCommits):
-            self._responses |= commits.tokens
+            # The first record makes a token public, so any proxy could have written a later one.
+            self._responses = commits.tokens | self._responses
             for database, (sent_ms, ended_ms) in commits.untracked.items():
                 if ended_ms >= first_commit_ms - INTERRUPTION_WINDOW_MS:
                     self._first_sent_ms[database] = min(sent_ms, self._first_sent_ms.get(database, math.inf))
@@ -137,11 +138,15 @@ class _EpochEvidence:
 def _reaches_back(events: Sequence[Event], epoch: int) -> bool:
     """Return whether the partitions with evidence still have ``epoch``. Each loses its oldest events first."""
     evidence = [e for e in events if not find_subpartition(e)]
-    sizes = Counter(e.source.startswith(PROXY_SOURCE_PREFIX) for e in evidence)
+    sizes = Counter(map(_identify_writers, evidence))
     # A weakening can be recorded for an epoch that has already ended.
     early = (e for e in evidence if 0 < e.epoch <= epoch and e.kind != "durability.weakened")
-    reaching = {e.source.startswith(PROXY_SOURCE_PREFIX) for e in early}
-    return bool(reaching) and all(is_proxy in reaching or size < MAX_EVENTS for is_proxy, size in sizes.items())
+    reaching = set(map(_identify_writers, early))
+    return bool(reaching) and all(writers in reaching or size < MAX_EVENTS for writers, size in sizes.items())
+
+
+def _identify_writers(event: Event) -> tuple[bool, str]:
+    return event.source.startswith(PROXY_SOURCE_PREFIX), find_scope(event)
 
 
 def _is_rebuild(event: Event) -> bool:

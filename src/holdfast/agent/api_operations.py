@@ -158,3 +158,16 @@ OPERATIONS: Final = {
     "POST /announce": describe_request("Tell a node of a member that it does not know. Internal to the agents."),
     "POST /lease-grant": describe_request("Grant a lease to a leader that cannot reach etcd. Internal to the agents."),
 }
+SIDECAR_PATHS: Final = (
+    "/activity",
+    "/backend-waits",
+    "/catalog-release",
+    "/catalog-version",
+    "/outcomes",
+    "/proxy-backends",
+    "/quorum-lsn",
+    "/replication",
+    "/topology",
+    "/wal-sample",
+)
+"""The read-only routes that also accept the token of a sidecar. The others reveal the work of other roles."""

@@ -70,6 +70,7 @@ class DcsCache:
         self._newest_version: ClusterStateVersion = (0, 0)
         self.proxies: dict[str, ProxyHealthReport] = {}
         self.proxy_addresses: dict[str, ProxyRecord] = {}
+        self.sidecars: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
         """The newest epoch that each running proxy has applied."""
         self.proxy_tracker = ProxyTracker()
@@ -153,6 +154,9 @@ class DcsCache:
         """Return the IDs of the proxy processes that have a read lease."""
         return {key.removeprefix(self._keys.proxy_epochs).partition("/")[0] for key in self.proxy_epochs}
 
+    def list_proxies_and_sidecars(self) -> list[ProxyRecord]:
+        return [*self.proxy_addresses.values(), *self.sidecars.values()]
+
     def _track_proxies(self) -> None:
         self.proxy_tracker.update(self.proxy_addresses.values(), self.list_leased_proxies(), monotonic_ms())
 
@@ -220,6 +224,7 @@ class DcsCache:
         self.addressed_nodes = frozenset()
         self.proxies.clear()
         self.proxy_addresses.clear()
+        self.sidecars.clear()
         self.scheduled_switchover = None
         self.proxy_epochs.clear()
         self.quarantined_queries.clear()
@@ -264,6 +269,9 @@ class DcsCache:
             elif key.startswith(keys.proxy_addresses):
                 self.proxy_addresses[key] = ProxyRecord.from_json(entry.value)
                 learn_address(self.proxy_addresses[key].api_url or "")  # for the commands on this host
+                return False
+            elif key.startswith(keys.sidecars):
+                self.sidecars[key] = ProxyRecord.from_sidecar(key.removeprefix(keys.sidecars), entry.value)
                 return False
             elif key.startswith(keys.all_participants):
                 self._participants[key] = ElectionParticipant.from_json(entry.value)
@@ -327,5 +335,6 @@ class DcsCache:
             self._participants.pop(key, None)
             self.proxies.pop(key, None)
             self.proxy_addresses.pop(key, None)
+            self.sidecars.pop(key, None)
             self.proxy_epochs.pop(key, None)
             self.quarantined_queries.pop(key, None)

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from aiohttp import web
 
-from holdfast.agent.api_operations import OPERATIONS
+from holdfast.agent.api_operations import OPERATIONS, SIDECAR_PATHS
 from holdfast.agent.operator_requests import (
     CONCURRENT_CHANGE_MESSAGE,
     CURRENT_REQUESTER,
@@ -21,6 +21,8 @@ from holdfast.agent.operator_requests import (
     NOT_READY_MESSAGE,
     ClusterControl,
 )
+from holdfast.agent.role_lookup import SERVED_ROLES
+from holdfast.agent.sidecars import SidecarTokens
 from holdfast.api.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
 from holdfast.api.monitoring.exposition import HEADERS, render_metrics
 from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
@@ -60,6 +62,7 @@ from holdfast.system.http_server import (
     LoadBalancerCheck,
     PublicHandler,
     cache_under_load,
+    has_valid_token,
     report_liveness,
 )
 from holdfast.system.security.tls import get_server_context, read_expiry
@@ -148,12 +151,30 @@ class AgentApi:
             HttpRoute(method, path, handler, self._operator_tokens if needs_cluster_token else self._read_tokens)
             for method, path, handler, needs_cluster_token in routes
         ]
+        self._sidecars = SidecarTokens(settings.sidecar_file)
+        self._login_tokens = self._operator_tokens
         if settings.auth_token_file is not None:
-            tokens = Tokens(token, Tokens.from_file(settings.auth_token_file, "api.auth_token_file"))
-            service_routes = [replace(r, tokens=tokens) if r.path in LOGIN_PATHS else r for r in service_routes]
-        self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
+            self._login_tokens = Tokens(token, Tokens.from_file(settings.auth_token_file, "api.auth_token_file"))
+        self._proxy_tokens = Tokens(self._read_tokens, self._sidecars)
+        all_routes = list(map(self._admit_proxies, self._list_routes() + service_routes))
+        self.server = HttpServer(self._list_pages(), all_routes, self._clock_headers)
         operations = OPERATIONS | {route.name: route.operation for route in list_feature_routes()}
-        add_openapi_page(self.server, "Holdfast agent", operations, lambda route: route.tokens is not self._read_tokens)
+        read_only = (self._read_tokens, self._proxy_tokens)
+        add_openapi_page(self.server, "Holdfast agent", operations, lambda route: route.tokens not in read_only)
+
+    def _admit_proxies(self, route: HttpRoute) -> HttpRoute:
+        """Let the sidecars use a route that proxies need, and let all proxies look up roles."""
+
+        async def handle_login(request: web.Request) -> web.StreamResponse:
+            authorization = request.headers["Authorization"]
+            is_unlimited = has_valid_token(authorization, self._login_tokens)
+            SERVED_ROLES.set(None if is_unlimited else self._sidecars.list_roles(authorization))
+            return await route.handler(request)
+
+        if route.path in LOGIN_PATHS:
+            return replace(route, handler=handle_login, tokens=Tokens(self._login_tokens, self._sidecars))
+        is_needed = route.path in SIDECAR_PATHS and route.tokens is self._read_tokens
+        return replace(route, tokens=self._proxy_tokens) if is_needed else route
 
     def _list_pages(self) -> dict[str, PublicHandler]:
         """Return the routes that need no token. They only report state that is in memory."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from ipaddress import ip_address
-from typing import Final
+from typing import Any, Final
 
 import structlog
 from aiohttp import web
@@ -19,6 +19,7 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import LOST_PROXY_S
 from holdfast.core.model.backend_waits import BackendWait, classify_wait
+from holdfast.core.model.drain import ClientBackend
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends, derive_process_id
 from holdfast.postgres.instance import Instance
@@ -97,14 +98,26 @@ class LostProxyService:
             finally:
                 await session.close()
 
+    async def omit_abandoned(self, backends: list[ClientBackend], lease_s: float) -> list[ClientBackend]:
+        """Omit the waiting sessions of each proxy that has no read lease and has begun no statement in ``lease_s``.
+
+        Their transactions would not end during a drain. Raises `PostgresError`.
+        """
+        for process_id, proxy in list(self._proxies.items()):
+            if self._is_silent(process_id, proxy) and any(b.pid in proxy.pids and b.work_start for b in backends):
+                rows = await _read_backends(self._instance.get_session("work"), proxy, lease_s)
+                if not any(is_recent for *_, is_recent in rows):
+                    waiting = {pid for pid, _, event_type, *_ in rows if event_type in ("Client", "Lock")}
+                    backends = [backend for backend in backends if backend.pid not in waiting]
+        return backends
+
     def _is_silent(self, process_id: str, proxy: _ReportedProxy) -> bool:
         has_reported_again = self._proxies[process_id] is not proxy
         has_lease = process_id in self._dcs_cache.list_leased_proxies()
         return self._dcs_cache.connected and not has_lease and not has_reported_again
 
     async def _end_sessions(self, session: SuperuserSession, process_id: str, proxy: _ReportedProxy) -> None:
-        parameters = (self._timeout_s, list(proxy.pids), proxy.reported_at_s, proxy.address, proxy.is_local)
-        backends = await session.fetch(_BACKENDS_QUERY, parameters)
+        backends = await _read_backends(session, proxy, self._timeout_s)
         if not backends and self._is_silent(process_id, proxy):
             del self._proxies[process_id]
         confirmed = proxy.outside_commit
@@ -121,6 +134,11 @@ class LostProxyService:
                 ended += len(await session.fetch(_TERMINATE_QUERY, (pid, started, event)))
         if ended:
             self._record(proxy.address, ended)
+
+
+async def _read_backends(session: SuperuserSession, proxy: _ReportedProxy, recent_s: float) -> list[tuple[Any, ...]]:
+    parameters = (recent_s, list(proxy.pids), proxy.reported_at_s, proxy.address, proxy.is_local)
+    return await session.fetch(_BACKENDS_QUERY, parameters)
 
 
 def build_route(service: LostProxyService | None) -> ServiceRoute:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from holdfast.accounting import service as outcome
 from holdfast.agent import activity_route, config_service, lost_proxies, policy_copy
@@ -25,11 +26,14 @@ from holdfast.agent.region import build_region_route
 from holdfast.agent.rehearsals import LocalServerRehearsals, RehearsalService, build_profile_route
 from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
+from holdfast.agent.sidecars import SidecarTokens, maintain_sidecar_users
 from holdfast.agent.subscription_service import SubscriptionService
 from holdfast.agent.wal_sample_route import build_wal_sample_route
 from holdfast.agent.worker_service import WorkerService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import ClientBackend
 from holdfast.postgres.catalog_version import CatalogSampler
 from holdfast.postgres.client_backends import list_client_backends
 from holdfast.postgres.logical_slots import SlotLister
@@ -89,7 +93,6 @@ def _install_data_checks(node: NodeAssembly) -> None:
     durability.is_disposable = lambda name: agent.policy.is_disposable(name)
     hooks.check_unlogged = durability.check_unlogged
     hooks.list_unlogged_files = durability.list_unlogged_files
-    hooks.list_backends = lambda: list_client_backends(node.instance.get_session("work").fetch)
 
     def record_subscription(name: str, database: str) -> None:
         agent.event_log.record("subscription.changed", agent.epoch, subscription=name, database=database)
@@ -110,6 +113,7 @@ def _install_upkeep(node: NodeAssembly) -> None:
         UpkeepService(agent, node.server.repairs).run,
         DcsLeaderService(agent).run,
         ProxyHostService(settings.cluster, agent.dcs, agent.dcs_cache, node.get_topology).run,
+        partial(maintain_sidecar_users, agent, agent.dcs_cache),
     ]
 
 
@@ -133,12 +137,21 @@ def _install_proxy_support(node: NodeAssembly) -> None:
         agent.event_log.record("proxy.sessions_ended", agent.epoch, address=address, sessions=sessions)
 
     proxy_sessions = lost_proxies.LostProxyService(agent.dcs_cache, instance, record_lost_proxy)
+
+    async def list_backends() -> list[ClientBackend]:
+        backends = await list_client_backends(instance.get_session("work").fetch)
+        return await proxy_sessions.omit_abandoned(backends, agent.settings.timeouts.proxy_lease_s)
+
+    node.hooks.list_backends = list_backends
+    may_restrict = partial(
+        SidecarTokens(agent.settings.api.sidecar_file).may_restrict, DcsKeys(agent.settings.cluster.name)
+    )
     outcomes = outcome.OutcomeService(agent, instance, lambda: node.hooks.read_lost_reports(), node.token)
     node.services += [
         proxy_sessions.run,
         outcomes.run,
         CrashReporter(agent, crashes).run,
-        ProbationMemoryLimiter(agent, instance, crashes, agent.dcs_cache.quarantined_queries).run,
+        ProbationMemoryLimiter(agent, instance, crashes, agent.dcs_cache.quarantined_queries, may_restrict).run,
     ]
     node.routes += [
         *build_role_routes(instance),

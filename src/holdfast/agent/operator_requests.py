@@ -25,7 +25,7 @@ from holdfast.core.config.removed_settings import describe_removed_settings, dro
 from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS, DrainTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, split_scope
 from holdfast.core.model.drain import DEFAULT_DRAIN, ClientBackend, DrainOptions
 from holdfast.core.model.errors import (
     ConfigurationError,
@@ -161,7 +161,7 @@ class ClusterControl:
         """Return the processes last seen in the DCS, and without a cluster state also the ``configured`` ones."""
         cache = self._dcs_cache
         cached = ClusterTopology.from_records(
-            configured.cluster, cache.cluster_state, cache.nodes.values(), cache.proxy_addresses.values()
+            configured.cluster, cache.cluster_state, cache.nodes.values(), cache.list_proxies_and_sidecars()
         )
         return cached if cached.is_complete else cached.merge(configured)
 
@@ -675,7 +675,7 @@ class ClusterControl:
         if (o := self._last_observation()) is not None:
             releases |= {n: p.report.version for n, p in o.peers.items() if p.report and p.last_poll_succeeded}
             releases[o.node] = __version__
-        return releases | {f"proxy {p.process_name}": p.version for p in self._dcs_cache.proxy_addresses.values()}
+        return releases | {f"proxy {p.process_name}": p.version for p in self._dcs_cache.list_proxies_and_sidecars()}
 
     async def approve(self) -> tuple[bool, str]:
         """Approve the pending failover."""
@@ -724,18 +724,21 @@ class ClusterControl:
             decision = QuarantineDecision(str(body.get("decision")))
         except ValueError:
             raise ConfigurationError(f"invalid decision {body.get('decision')!r}: use release or keep") from None
-        name = self._keys.quarantined_query(key)
+        prefix = self._keys.quarantined_queries
         timestamp = self._event_log.take_timestamp()
+        after = None
         try:
-            entry = await self._dcs.get(name)
-            if entry is None:
-                return False, f"there is no quarantined query {key}: see `holdfast traffic quarantine list`"
-            after = apply_operator_decision(QuarantinedQuery.from_json(entry.value), decision, time.time() * 1000)
-            new_revision = await self._dcs.compare_and_swap(name, after.to_json(), entry.revision)
+            for entry in (await self._dcs.list(prefix)).entries:
+                if split_scope(entry.key.removeprefix(prefix))[1] != key:  # each sidecar may have a record too
+                    continue
+                after = apply_operator_decision(QuarantinedQuery.from_json(entry.value), decision, time.time() * 1000)
+                if await self._dcs.compare_and_swap(entry.key, after.to_json(), entry.revision) is None:
+                    hint = "check `holdfast traffic quarantine list` and try again"
+                    return False, f"the quarantine record changed: {hint}"
         except (DcsUnavailableError, StoredStateError) as error:
             return False, str(error)
-        if new_revision is None:
-            return False, "the quarantine record changed: check `holdfast traffic quarantine list` and try again"
+        if after is None:
+            return False, f"there is no quarantined query {key}: see `holdfast traffic quarantine list`"
         self._record(
             "quarantine.reviewed", after.epochs[-1], timestamp, query=key, statement=after.text, decision=decision.value
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import structlog
@@ -39,6 +39,8 @@ class ProbationMemoryLimiter:
     monitor: CrashMonitor
     queries: Mapping[str, QuarantinedQuery]
     """The current quarantine records by DCS key."""
+    may_restrict: Callable[[str, str], bool] = lambda key, role: True
+    """Whether the writer of a key has any right over the sessions of a role."""
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as refusals:  # a slow DCS must not delay the termination of the client's retry
@@ -69,6 +71,7 @@ class ProbationMemoryLimiter:
                 if (
                     exceeds_memory_limit(query, size_bytes)
                     and query.applies_to(user, database)
+                    and self.may_restrict(key, user)
                     and is_execution_of(query, text.encode(), max_text_bytes)
                     and await stop_statement(self.instance, statement, terminate=True, purpose=_SESSION)
                 ):

@@ -13,6 +13,7 @@ from aiohttp import web
 from holdfast.agent.config_service import ConfigService
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.process_control import VoterSettings
+from holdfast.agent.sidecars import SidecarTokens
 from holdfast.agent.witness import Witness
 from holdfast.api.rehearsal.agents import TokenUse, plan_agent
 from holdfast.api.rehearsal.boot import BootRehearsals
@@ -236,6 +237,7 @@ def _load_files(settings: VoterSettings) -> None:
     for name in ("token_file", "read_token_file", "auth_token_file"):
         if (path := getattr(settings.api, name)) is not None:
             Tokens.from_file(path, f"api.{name}")
+    SidecarTokens(settings.api.sidecar_file)
     if isinstance(settings, NodeSettings):
         read_secret(settings.postgres.superuser_password_file, "postgres.superuser_password_file")
         read_secret(settings.postgres.replication_password_file, "postgres.replication_password_file")

@@ -6,7 +6,8 @@ import hmac
 import json
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Final
 
@@ -89,6 +90,15 @@ _STATELESS_LIBRARIES: Final = frozenset(("", "pg_stat_statements", "auto_explain
 """Libraries that neither act at login nor keep state that a session can observe."""
 _PRIVILEGE_QUERY: Final = f"SELECT {IS_PRIVILEGED_SQL} FROM pg_authid r WHERE rolname = %s::text"
 
+SERVED_ROLES: Final[ContextVar[Collection[str] | None]] = ContextVar("served_roles", default=None)
+"""In the handler of a sidecar's request, the roles that it may serve."""
+
+
+def _conceal(role: str) -> str:
+    """Return a name that no role has, unless the caller may serve ``role``."""
+    served = SERVED_ROLES.get()
+    return role if served is None or role in served else ""
+
 
 class RoleReader:
     """Reader of roles and HBA rules from one server."""
@@ -104,7 +114,7 @@ class RoleReader:
         """Return the role's credentials and the rules for TCP. Raises `PostgresError`."""
         session = self._get_session()
         query = _LOOKUP_QUERY.replace(_ROLE_STATE, build_role_state_sql(await session.read_major()))
-        (row,) = await session.fetch(query, (name,))
+        (row,) = await session.fetch(query, (_conceal(name),))
         rules_json, secret, until_s, member_of, denied, closed, *versions = row
         role_id, role_state, database_states, configuration_time, catalog_version = versions
         rules = tuple(rule for rule in self._parse_rules(rules_json) if rule.type != "local")
@@ -167,7 +177,7 @@ class RoleReader:
 
     async def check(self, check: LoginCheck) -> LoginCheckResult:
         """Check a certificate or an MD5 response. Raises `PostgresError`."""
-        roles = await self._get_session().fetch(_ROLE_QUERY, (check.role,))
+        roles = await self._get_session().fetch(_ROLE_QUERY, (_conceal(check.role),))
         if not roles:
             return LoginCheckResult(refusal="the role does not exist or cannot log in")
         secret, until_s, member_of, *_ = roles[0]

@@ -128,7 +128,15 @@ class ClusterClient:
         for entry in (await self.dcs().list(self._keys.proxy_addresses)).entries:
             with contextlib.suppress(StoredStateError):
                 proxies.append(ProxyRecord.from_json(entry.value))
-        return ClusterTopology.from_records(self.name, state, agents, proxies)
+        return ClusterTopology.from_records(self.name, state, agents, [*proxies, *await self.read_sidecars()])
+
+    async def read_sidecars(self) -> list[ProxyRecord]:
+        """Return the readable record of each running sidecar process. Raises `DcsUnavailableError`."""
+        records = []
+        for entry in (await self.dcs().list(self._keys.sidecars)).entries:
+            with contextlib.suppress(StoredStateError):
+                records.append(ProxyRecord.from_sidecar(entry.key.removeprefix(self._keys.sidecars), entry.value))
+        return records
 
     async def _fetch_topology(self, url: str) -> ClusterTopology:
         try:

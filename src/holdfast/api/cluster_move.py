@@ -108,15 +108,20 @@ async def _copy_record(move: ClusterMove, target: ClusterClient) -> None:
 
 
 async def _read_reports(source: ClusterClient) -> dict[str, MoveReport]:
-    entries = (await source.dcs().list(DcsKeys(source.name).move_reports)).entries
-    return {report.proxy: report for report in (MoveReport.from_json(entry.value) for entry in entries)}
+    prefix = DcsKeys(source.name).move_reports
+    entries = (await source.dcs().list(prefix)).entries
+    return {entry.key.removeprefix(prefix): MoveReport.from_json(entry.value) for entry in entries}
 
 
 async def _wait_for_proxies(source: ClusterClient, find_problem: Callable[[MoveReport], str]) -> list[str]:
     wait = Wait(ProxyTimeouts.move_timeout_ms / 1000, poll_s=ProxyTimeouts.drain_poll_interval_ms / 1000)
     while True:
         reports, processes = await asyncio.gather(_read_reports(source), _list_processes(source))
-        names = [process.process_name for process in processes if process.home_cluster is None]
+        names = [
+            process.process_name
+            for process in (*processes, *await source.read_sidecars())
+            if process.home_cluster is None
+        ]
         found = {name: find_problem(reports[name]) if name in reports else "does not respond" for name in names}
         problems = [f"proxy {name} {problem}" for name, problem in found.items() if problem]
         if not problems or not await wait.pause():

@@ -37,10 +37,12 @@ class ProxyResponse:
 async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
     """Query all proxies concurrently, and return the responses in the order of their names.
 
-    A proxy of another cluster is included only while it serves this one.
+    A proxy of another cluster is included only while it serves this one, and a sidecar only if it responds.
     """
-    responses = await asyncio.gather(*(query_proxy(cluster, proxy) for proxy in cluster.topology.proxies))
-    return [response for response in responses if response.was_queried or response.proxy.home_cluster is None]
+    topology = cluster.topology
+    responses = await asyncio.gather(*(query_proxy(cluster, p) for p in (*topology.proxies, *topology.sidecars)))
+    relevant = [response for response in responses if response.status or not response.proxy.is_sidecar]
+    return [response for response in relevant if response.was_queried or response.proxy.home_cluster is None]
 
 
 async def read_proxy_status(cluster: ClusterClient) -> ProxyStatus:

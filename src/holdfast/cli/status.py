@@ -150,6 +150,7 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
         *_format_scheduled_switchover(snapshot),
         *_render_voters(snapshot),
         *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
+        *([f"sidecars    {len(snapshot.sidecars)} running"] if snapshot.sidecars else []),
         *map(Text, snapshot.connection_strings.format_lines() if snapshot.connection_strings else ()),
         *_format_section("metrics", [f"{url}  {name}" for name, url in snapshot.metrics.items()]),
         *_format_section("console", list(snapshot.consoles)),

@@ -58,10 +58,11 @@ async def survey_components(
     agent_urls = {name: address.api_url for name, address in topology.addresses.items() if name in agent_errors}
     errors_by_url = {url: agent_errors[name] for name, url in agent_urls.items()}
     errors_by_url |= {r.proxy.api_url: r.error for r in responses if r.proxy.api_url and r.error}
-    closed, slow_urls = await asyncio.gather(_find_closed_addresses(responses), _find_slow_urls(cluster, errors_by_url))
+    declared = [response for response in responses if not response.proxy.is_sidecar]
+    closed, slow_urls = await asyncio.gather(_find_closed_addresses(declared), _find_slow_urls(cluster, errors_by_url))
     proxies = [
         assess_proxy(response, closed, serving=serving, is_late=response.proxy.api_url in slow_urls)
-        for response in responses
+        for response in declared
     ]
     components = list_components(
         topology,

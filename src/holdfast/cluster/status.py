@@ -14,7 +14,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.api.procedure.types import ProcedureStatus
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
-from holdfast.cluster.components import ComponentSurvey, is_reconnecting, survey_components
+from holdfast.cluster.components import ComponentSurvey, assess_proxy, is_reconnecting, survey_components
 from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.cluster.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
@@ -175,6 +175,7 @@ class ClusterStatus:
     """The version of Holdfast that each agent, witness and proxy runs, if it is known."""
     size_limit: Finding | None = None
     """The failures that the cluster does not tolerate by its declaration, which leave it healthy."""
+    sidecars: tuple[ProxyRecord, ...] = ()
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
@@ -342,6 +343,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         tolerates=_describe_region_tolerance(region, tolerated, dcs_reachable=reachable)
         or _summarize_tolerance(cluster_state, prediction, tolerance, policy, reports, running, reachable),
         proxies=topology.proxies,
+        sidecars=topology.sidecars,
         healthy=supervised
         and reachable
         and not is_impaired
@@ -517,7 +519,13 @@ def _describe_proxy_warnings(response: ProxyResponse) -> Iterator[Finding]:
         yield Finding("proxy_not_checked", severity, "the proxy cannot be checked from here", detail)
     if response.status is None:
         return
-    if is_reconnecting(response.status):
+    if response.proxy.is_sidecar:  # only its own application depends on it
+        facts = assess_proxy(response, {}, serving=False)
+        problems = [f"{failure.message}: {failure.error}" for failure in facts.failures]
+        if detail := "\n".join(filter(None, (facts.problem, *problems))):
+            hint = "Open the ports of etcd, the agents and PostgreSQL to its host."
+            yield Finding("sidecar_impaired", Severity.WARNING, "the sidecar may not follow a failover", detail, hint)
+    elif is_reconnecting(response.status):
         yield _PROXY_RECONNECTING
     for message in response.status.get("durability_opt_outs", ()):
         yield Finding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")

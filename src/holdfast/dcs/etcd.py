@@ -14,7 +14,7 @@ import structlog
 
 from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
 from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.event import Event, limit_detail
@@ -30,7 +30,7 @@ from holdfast.dcs.etcd_gateway import (
     JsonObject,
 )
 from holdfast.dcs.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_prefix
-from holdfast.dcs.event_order import AppendNumbers, choose_partition, observe_clocks
+from holdfast.dcs.event_order import AppendNumbers, choose_partition, is_forged, observe_clocks
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     MAX_EVENTS,
@@ -209,8 +209,8 @@ class EtcdDcs:
             except StoredStateError as error:
                 _log.warning("event_log.entry_unreadable", key=entry.key, reason=str(error))
                 continue
-            if entry.key.startswith(self._keys.proxy_events) and not event.source.startswith(PROXY_SOURCE_PREFIX):
-                _log.warning("event_log.entry_unreadable", key=entry.key, reason="a proxy has named another source")
+            if is_forged(self._keys, entry.key, event):
+                _log.warning("event_log.entry_unreadable", key=entry.key, reason="a proxy may not write this event")
                 continue
             events.append(event)
         return tuple(reversed(events))

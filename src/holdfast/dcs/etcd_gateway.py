@@ -30,7 +30,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.etcd_facts import EtcdMember
-from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
+from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, SIDECAR, derive_user, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.system import schedule
 from holdfast.system.account import confine, read_confined
@@ -481,7 +481,7 @@ class EtcdGateway:
                 "dcs.user is set but etcd has no authentication: "
                 "remove dcs.user and dcs.password_file, or run `etcdctl auth enable`"
             )
-        if rejection.code == PERMISSION_DENIED:
+        if rejection.code == PERMISSION_DENIED and user != SIDECAR:  # its role may be granted in a moment
             return ConfigurationError(
                 f"etcd denies access to user {user!r} (dcs.user): grant it readwrite on the prefix /holdfast/"
             )
@@ -510,10 +510,15 @@ class EtcdGateway:
     async def _refresh_token(self, endpoint: str, stale: str | None) -> str:
         async with self._login_locks[endpoint]:
             if self._token is None or self._token == stale:
-                body = {"name": self._settings.user, "password": self._read_password()}
+                password = self._read_password()
+                name = derive_user(password) if self._settings.user == SIDECAR else self._settings.user
+                body = {"name": name, "password": password}
                 try:
                     payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
                 except _EndpointError as failure:
+                    if self._settings.user == SIDECAR and failure.setup_error is not None:  # it may start first
+                        reason = f"{failure}: the primary's api.sidecar_file may not have this sidecar's token yet"
+                        raise _EndpointError(reason, maybe_delivered=False) from failure
                     if _AUTH_DISABLED not in str(failure):
                         raise
                     if self._settings.user == PROXY:

@@ -1,14 +1,17 @@
-"""Changes of etcd's members (etcd manual, "Runtime reconfiguration")."""
+"""Changes of etcd's members (etcd manual, "Runtime reconfiguration") and of the sidecars' users."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import aclosing, suppress
 
 from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.etcd_facts import EtcdMember, EtcdRaftStatus
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
+from holdfast.dcs.etcd_users import SIDECAR, Request, derive_user, list_role_requests
 from holdfast.dcs.etcd_watch import encode
 
 
@@ -68,6 +71,30 @@ class EtcdMembers:
 
     async def remove(self, member: EtcdMember) -> None:
         await self._change("cluster/member/remove", {"ID": member.id})
+
+    async def set_sidecar_users(self, cluster: str, scopes: Mapping[str, str]) -> None:
+        """Create a user for each token in ``scopes``, and delete the others. This completes an interrupted call."""
+        wanted = {derive_user(token): token for token in scopes}
+        names = (await self._call_auth("/v3/auth/user/list", {})).get("users", ())
+        existing = {name for name in names if name.startswith(f"{SIDECAR}_")}
+        requests: list[Request] = []
+        for name in existing - wanted.keys():
+            requests += [("/v3/auth/role/delete", {"role": name}), ("/v3/auth/user/delete", {"name": name})]
+        for name, token in wanted.items():
+            if name not in existing:  # every change makes the other clients log in again
+                requests += list_role_requests(name, DcsKeys(cluster).list_proxy_prefixes(scopes[token]))
+                requests.append(("/v3/auth/user/add", {"name": name, "password": token}))
+            requests.append(("/v3/auth/user/grant", {"user": name, "role": name}))
+        for request in requests:
+            await self._call_auth(*request)
+
+    async def _call_auth(self, path: str, body: JsonObject) -> JsonObject:
+        try:
+            return (await self._gateway.call(path, body)).body
+        except EtcdRejectedError as error:
+            if "already exists" in error.message or (path.endswith("/delete") and "not found" in error.message):
+                return {}
+            raise DcsUnavailableError(error.message) from error
 
     async def aclose(self) -> None:
         await self._gateway.close()

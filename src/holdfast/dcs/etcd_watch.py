@@ -234,7 +234,7 @@ async def read_prefix(gateway: EtcdGateway, prefix: str) -> DcsSnapshot:
 
 
 def encode(text: str | bytes) -> str:
-    return b64encode(text.encode() if isinstance(text, str) else text).decode("ascii")
+    return b64encode(text.encode(errors="surrogateescape") if isinstance(text, str) else text).decode("ascii")
 
 
 def build_key_range(prefix: str) -> JsonObject:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import structlog
 
-from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys, split_scope
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.clock import HybridClock
@@ -14,6 +16,12 @@ log = structlog.get_logger(__name__)
 
 _WORKLOAD_KINDS = ("health.", "index.", "response.", "session.", "subscription.", "throttle.")
 """Prefixes of the kinds that database users can cause at will, and on which no proof about commits depends."""
+_SIDECAR_KINDS = re.compile(
+    r"(breaker|pool|shed|throttle)\..+|quarantine\.(added|released)|ramp\.(skipped|started|step|ended)"
+    r"|response\.(started|ended)|clients\.held|commits\.interrupted|durability\.weakened|events\.limited"
+    r"|outcomes\.unknown|session\.timed-out|writes\.resumed"
+)
+"""The kinds in which a proxy reports on itself. Readers take the others for facts about the cluster."""
 
 
 def choose_partition(keys: DcsKeys, event: Event) -> str:
@@ -21,8 +29,23 @@ def choose_partition(keys: DcsKeys, event: Event) -> str:
 
     A digit follows the prefix, which separates a partition's keys from those of the partitions below it.
     """
+    if scope := find_scope(event):
+        return keys.sidecar_events + scope + find_subpartition(event)
     is_from_proxy = event.source.startswith(PROXY_SOURCE_PREFIX)
     return (keys.proxy_events if is_from_proxy else keys.events) + find_subpartition(event)
+
+
+def find_scope(event: Event) -> str:
+    """Return the scope of the sidecar that is the event's source, or else an empty string."""
+    return split_scope(event.source)[0] if event.source.startswith(PROXY_SOURCE_PREFIX) else ""
+
+
+def is_forged(keys: DcsKeys, key: str, event: Event) -> bool:
+    """Return whether the writer of ``key`` has named another source, or reported what it cannot know."""
+    if key.startswith(keys.sidecar_events):
+        scope = find_scope(event)
+        return not (scope and key.startswith(keys.sidecar_events + scope) and _SIDECAR_KINDS.fullmatch(event.kind))
+    return key.startswith(keys.proxy_events) and not event.source.startswith(PROXY_SOURCE_PREFIX)
 
 
 def find_subpartition(event: Event) -> str:

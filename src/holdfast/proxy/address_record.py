@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from holdfast import __version__
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, build_scope
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
@@ -43,6 +43,7 @@ class AddressPublisher:
         )
         if proxy.virtual_address is not None:
             address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
+        address = replace(address, name=build_scope(proxy.sidecar) + address.name)
         home_cluster = None if home is None else home.cluster.name
         self._address = replace(
             address, home_cluster=home_cluster, process_id=process_id, worker=worker, version=__version__
@@ -52,7 +53,7 @@ class AddressPublisher:
         self.name = self._address.process_name
         self.key = DcsKeys(settings.cluster.name).proxy_address(self.name)
         lease_s = BALANCED_PROXY_RECORD_LEASE_S if address.load_balancer else PROXY_RECORD_LEASE_S
-        self.record = LeasedRecord(dcs, settings.timeouts, lease_s=lease_s)
+        self.record = LeasedRecord(dcs, settings.timeouts, lease_s=None if proxy.sidecar else lease_s)
         self.record.publish(self.key, self._address.to_json())
 
     def freeze(self) -> None:

@@ -48,6 +48,7 @@ REPORTED_SESSIONS_MAX: Final = 20
 _CLUSTER_SETTINGS: Final = (
     "agent_token_file",
     "auth_token_file",
+    "sidecar",
     "server_tls_mode",
     "server_tls_ca_file",
 )
@@ -77,8 +78,10 @@ class ClusterProxy(ProxyContext, ProxyStatusSource, Protocol):
 
 def connect_dcs(settings: ProxySettings, worker: int = 0) -> Dcs:
     """Create a proxy's DCS client. Raises `ConfigurationError`."""
-    owner = f"{PROXY_SOURCE_PREFIX}{settings.proxy.host}:{settings.proxy.write_port}"
-    return EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=format_process_name(owner, worker))
+    source = f"{PROXY_SOURCE_PREFIX}{settings.proxy.host}:{settings.proxy.write_port}"
+    # A clock's key would outlive each instance of a sidecar, and let it advance the clocks of all processes.
+    owner = None if settings.proxy.sidecar else format_process_name(source, worker)
+    return EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=owner)
 
 
 class ClusterMover:

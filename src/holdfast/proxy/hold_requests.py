@@ -10,7 +10,7 @@ from contextlib import suppress
 import structlog
 
 from holdfast.core.config.timeouts import DrainTimeouts, ProcedureTimeouts
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, split_scope
 from holdfast.core.model.drain import SHORT_WORK_MS
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
@@ -173,7 +173,9 @@ class HoldExecutor:
             tuple(sorted(set(blockers))[:5]), backends, await self._list_replayable(request)
         ).to_json()
         with suppress(DcsUnavailableError):
-            await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
+            if split_scope(self._name)[0]:  # etcd would refuse a lease that has the answers of other proxies
+                lease = await self._dcs.grant_lease(request.max_duration_ms // 1000 + 1)
+            await self._dcs.put(self._keys.hold_acknowledgement(request.lease_id, self._name), answer, lease)
 
     async def _drain(self, key: str, request: HoldRequest, timeout_ms: int, replays: _ReplaySelector) -> list[str]:
         """Wait for the open transactions, and describe those that remain."""

@@ -131,7 +131,8 @@ async def bind_ports(
             port: int | None = getattr(settings, setting)
             if port is None:
                 continue
-            addresses = settings.bound_addresses
+            is_local = settings.sidecar and setting in _ENDPOINT_KINDS and not settings.listen_addresses
+            addresses = ("127.0.0.1",) if is_local else settings.bound_addresses
             copies = settings.workers if setting in _ENDPOINT_KINDS else 1
             try:
                 bound = await listen(

@@ -27,7 +27,7 @@ from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_response import INTERRUPTED_EVENT
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys, build_scope
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
@@ -140,7 +140,8 @@ class Proxy:
         self.observer = StatementObserver(spans, self.errors)
         self._load_credentials(settings)
         keys = DcsKeys(settings.cluster.name)
-        self._process_secret = secrets.token_hex(16)
+        self._scope = build_scope(settings.proxy.sidecar)
+        self._process_secret = self._scope + secrets.token_hex(16)
         process_name = derive_process_id(self._process_secret)
         self._health_record = LeasedRecord(dcs, settings.timeouts)
         self._address = AddressPublisher(
@@ -158,7 +159,7 @@ class Proxy:
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
         )
-        self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts)
+        self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts, self._scope)
         self.databases = DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
         self._create_monitors(dcs, keys)
@@ -306,7 +307,7 @@ class Proxy:
         admission.on_shedding = self._apply_shedding
         source = PROXY_SOURCE_PREFIX + self._address.service_name
         self._ramp_control = RampControl(admission, self.routing, dcs, keys, source)
-        self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
+        self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy, self._scope)
         commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
         self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
 
@@ -548,6 +549,7 @@ class Proxy:
                 self._address.record.rewrite()  # the previous process has withdrawn it
             if self._home is self:
                 self.mover.apply_dcs_change(change)
+            if self._home is self and not self.settings.proxy.sidecar:  # the other proxies would refuse its token
                 self._peers.apply_dcs_change(change)
             self._apply_dcs_change(change)
 

@@ -236,7 +236,7 @@ class HttpServer:
 
     def _is_authenticated(self, head: bytes) -> bool:
         match = _AUTHORIZATION.search(head)
-        return match is not None and _has_valid_token(match[1].strip(), self._tokens)
+        return match is not None and has_valid_token(match[1].strip().decode(errors="surrogateescape"), self._tokens)
 
     def _adopt(self, sock: socket.socket, received: bytes, client_name: str | None) -> None:
         """Pass an authenticated connection to aiohttp, with the input that has been read from it."""
@@ -289,10 +289,10 @@ class HttpServer:
         return await _serve_page(self._served_pages[path], request)
 
     async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:
-        authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
-        if _has_valid_token(authorization, route.tokens):
+        authorization = request.headers.get("Authorization", "")
+        if has_valid_token(authorization, route.tokens):
             return await route.handler(request)
-        return _forbidden(route) if _has_valid_token(authorization, self._tokens) else _unauthorized()
+        return _forbidden(route) if has_valid_token(authorization, self._tokens) else _unauthorized()
 
 
 def _has_peer_closed(sock: socket.socket) -> bool:
@@ -424,8 +424,9 @@ def _forbidden(route: HttpRoute) -> web.Response:
     return web.json_response({"ok": False, "message": message}, status=403)
 
 
-def _has_valid_token(authorization: bytes, tokens: Iterable[str]) -> bool:
-    return any(hmac.compare_digest(authorization, f"Bearer {token}".encode()) for token in tokens)
+def has_valid_token(authorization: str, tokens: Iterable[str]) -> bool:
+    header = authorization.encode(errors="surrogateescape")
+    return any(hmac.compare_digest(header, f"Bearer {token}".encode()) for token in tokens)
 
 
 def _unauthorized(needs_certificate: bool = False) -> web.Response:

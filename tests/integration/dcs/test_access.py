@@ -20,6 +20,8 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
+from holdfast.dcs.etcd_members import EtcdMembers
+from holdfast.dcs.etcd_users import SIDECAR
 from holdfast.dcs.interface import APPENDS_PER_TRIM, WatchEvent, WatchResync
 from holdfast.features.monitoring.doctor.etcd_inspection import inspect_endpoint
 from holdfast_lab.sandbox.etcd_installation import EtcdInstallation
@@ -387,6 +389,55 @@ async def test_proxy_user_waits_for_its_creation_and_writes_only_its_own_keys(
     finally:
         await proxy.close()
         await agent.close()
+        process.stop()
+
+
+@pytest.mark.live
+async def test_sidecar_changes_and_forges_nothing_of_other_processes(
+    installation: EtcdInstallation, tmp_path: Path
+) -> None:
+    process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4",))
+    for name in ("root", "a", "b"):
+        (tmp_path / name).write_text(name)
+    patient = Timeouts(dcs_request_timeout_ms=30_000)
+    keys = DcsKeys("main")
+    settings = settings_of((process.url,), user="root", enable_auth=True, password_file=tmp_path / "root")
+    agent = EtcdDcs(settings, "main", patient)
+    members = EtcdMembers(settings)
+    sidecar, other = (
+        EtcdDcs(settings_of((process.url,), user=SIDECAR, password_file=tmp_path / name), "main", patient)
+        for name in "ab"
+    )
+    process.start()
+    try:
+        await agent.get(keys.policy)
+        await members.set_sidecar_users("main", {"a": "app@", "b": "app2@"})
+        lease = await other.grant_lease(60)
+        await other.put(keys.proxy_epoch("app2@1"), b"1", lease)
+        with pytest.raises(DcsUnavailableError, match="permission denied"):
+            await sidecar.revoke_lease(lease)
+        for prefix in (*keys.list_proxy_prefixes(), *keys.list_proxy_prefixes("app2@")):
+            with pytest.raises(DcsUnavailableError, match="permission denied"):
+                await sidecar.put(f"{prefix}1", b"1")
+            with pytest.raises(DcsUnavailableError, match="permission denied"):
+                await sidecar.delete_prefix(prefix)
+
+        for kind in ("clients.held", "epoch.serving", "outcomes.answered", "ramp.requested", "wal.analyzed"):
+            await sidecar.append_event(Event(0, "proxy app@a:1", kind, 1))
+        for source in ("n1", "proxy a:1", "proxy app2@a:1"):
+            await sidecar.put(f"{keys.sidecar_events}app@{source}", Event(0, source, "clients.held", 1).to_json())
+        assert [(e.source, e.kind) for e in await agent.read_events()] == [("proxy app@a:1", "clients.held")]
+
+        invalid_key = keys.proxy("app@\udcff")  # a watch that resumes reads its last key again
+        await sidecar.put(invalid_key, b"1")
+        assert [entry.key for entry in (await agent.list(keys.proxies)).entries] == [invalid_key]
+
+        await members.set_sidecar_users("main", {"b": "app2@"})
+        with pytest.raises(DcsUnavailableError):
+            await sidecar.put(keys.proxy_epoch("app@1"), b"1")
+        await other.put(keys.proxy_epoch("app2@1"), b"2", lease)
+    finally:
+        await asyncio.gather(sidecar.close(), other.close(), agent.close(), members.aclose())
         process.stop()
 
 

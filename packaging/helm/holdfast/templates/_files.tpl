@@ -57,6 +57,9 @@ dcs:
   {{- if eq (last .) "proxy" }}
   user: holdfast_proxy
   password_file: /etc/holdfast/etcd-proxy
+  {{- else if eq (last .) "sidecar" }}
+  user: holdfast_sidecar
+  password_file: /etc/holdfast/sidecar-token
   {{- else }}
   user: root
   password_file: /etc/holdfast/etcd-root
@@ -102,6 +105,7 @@ api:
   token_file: /etc/holdfast/api-token
   read_token_file: /etc/holdfast/read-token
   auth_token_file: /etc/holdfast/auth-token
+  sidecar_file: /etc/holdfast/sidecars
 postgres:
   host: {{ include "holdfast.fullname" . }}-db-0
   listen_addresses: ["*"]
@@ -127,6 +131,21 @@ proxy:
   agent_token_file: /etc/holdfast/read-token
   auth_token_file: /etc/holdfast/auth-token
   admin_users: [postgres]
+{{- end }}
+
+{{/* Takes (list ROOT NAME). */}}
+{{- define "holdfast.sidecarSettings" -}}
+{{- if (first .).Values.etcd.external -}}
+{{- fail "sidecarProxies need users of their own in etcd: use the bundled etcd, or remove them" -}}
+{{- end -}}
+{{ include "holdfast.commonSettings" (list (first .) "sidecar") }}
+proxy:
+  sidecar: sidecar-{{ last . }}
+  write_port: 6432
+  read_port: 6433
+  api_port: 8009
+  agent_token_file: /etc/holdfast/sidecar-token
+  auth_token_file: /etc/holdfast/sidecar-token
 {{- end }}
 
 {{/* Takes (list ROOT COMPONENT), and returns JSON. The chart's own settings are fixed: data_dir must be on the volume. */}}
@@ -184,6 +203,12 @@ storage:
 user: {{ quote .Values.application.user }}
 database: {{ quote .Values.application.database }}
 certificate_names: {{ toJson .Values.proxy.certificateNames }}
+{{- with .Values.sidecarProxies }}
+sidecars:
+  {{- range $name, $sidecar := . }}
+  sidecar-{{ $name }}: {{ toJson $sidecar.roles }}
+  {{- end }}
+{{- end }}
 {{- with .Values.restore }}
 restore_source: {{ .repository | default .claim | quote }}
 restore_options: {{ .options | default list | toJson }}
@@ -222,6 +247,9 @@ declaration: {{ include "holdfast.declaration" . }}
 {{- $_ = set $client "api" (dict "token_file" "/etc/holdfast/api-token" "urls" $urls) -}}
 agent.toml: | {{- include "holdfast.toml" $agent | indent 2 }}
 proxy.toml: | {{- include "holdfast.toml" (include "holdfast.settings" (list . "proxy") | fromJson) | indent 2 }}
+{{- range $name, $_ := .Values.sidecarProxies }}
+sidecar-{{ $name }}.toml: | {{- include "holdfast.toml" (include "holdfast.sidecarSettings" (list $ $name) | fromYaml) | indent 2 }}
+{{- end }}
 holdfast.toml: | {{- include "holdfast.toml" $client | indent 2 }}
 volume-bytes: {{ mul (regexFind "[0-9]+" $size) $unitMib 1048576 | quote }}
 release.json: | {{- include "holdfast.release" . | fromYaml | toPrettyJson | nindent 2 }}

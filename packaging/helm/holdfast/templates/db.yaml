@@ -105,7 +105,7 @@ spec:
             sources:
               - configMap: {name: {{ $name }}-config}
               - configMap: {name: {{ $name }}-state, optional: true}
-              {{- $keys := list "api-token" "auth-token" "read-token" "etcd-root" "etcd-reader" "etcd-proxy" "superuser" "replication" "backup-key" }}
+              {{- $keys := list "api-token" "auth-token" "read-token" "etcd-root" "etcd-reader" "etcd-proxy" "superuser" "replication" "backup-key" "sidecars" }}
               {{- include "holdfast.secretSources" (concat $component $keys) | nindent 14 }}
               {{- with .Values.backup.s3Secret }}
               {{- include "holdfast.secretSource" (list . "backup-" "s3-key") | nindent 14 }}

@@ -42,6 +42,9 @@ rules:
     {{- range list "app" "ca" "console" "credentials" "db-tls" "etcd-tls" "proxy-tls" }}
       - {{ $name }}-{{ . }}
     {{- end }}
+    {{- range $sidecar, $_ := $.Values.sidecarProxies }}
+      - {{ $name }}-sidecar-{{ $sidecar }}
+    {{- end }}
   - {apiGroups: [apps], resources: [statefulsets], verbs: [list]}
   - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-apply], verbs: [get, delete]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}-db, {{ $name }}-etcd], verbs: [get, delete, create, patch]}

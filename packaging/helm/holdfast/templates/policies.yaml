@@ -28,6 +28,10 @@ spec:
     - from: {{ toJson $.Values.networkPolicy.monitors }}
       ports: [{port: {{ get (dict "db" 8008 "proxy" 8009 "etcd" 2381) . }}}]
     {{- end }}
+    {{- if and (ne . "proxy") $.Values.sidecarProxies }}
+    - from: [{podSelector: {matchLabels: {holdfast-sidecar: {{ include "holdfast.fullname" $ | quote }}}}}]
+      ports: {{ ternary "[{port: 5432}, {port: 8008}]" "[{port: 2379}]" (eq . "db") }}
+    {{- end }}
     {{- if and (eq . "proxy") $.Values.networkPolicy.clients }}
     - from: {{ toJson $.Values.networkPolicy.clients }}
       ports: [{port: 6432}, {port: 6433}]

@@ -19,7 +19,7 @@ from holdfast.api.monitoring.error_budget import (
     sum_counts,
 )
 from holdfast.core.config.policy import MAX_OBJECTIVE_WINDOW_DAYS, Policy
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, split_scope
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.proxy_status import BudgetStatus
 from holdfast.dcs.interface import Dcs
@@ -40,11 +40,16 @@ class BudgetLedger:
     """The records of one process. Each has a key of its own and holds totals, so a repeated write changes nothing."""
 
     def __init__(
-        self, dcs: Dcs, keys: DcsKeys, read_latency: Callable[[], Mapping[str, Any]], get_policy: Callable[[], Policy]
+        self,
+        dcs: Dcs,
+        keys: DcsKeys,
+        read_latency: Callable[[], Mapping[str, Any]],
+        get_policy: Callable[[], Policy],
+        scope: str = "",
     ) -> None:
         """``read_latency`` returns the ``latency`` part of the proxy's status."""
         self._dcs = dcs
-        self._prefix = keys.error_budget
+        self._prefix = keys.error_budget + scope
         self._read_latency = read_latency
         self._get_policy = get_policy
         self._differences = RequestDifferences()
@@ -111,8 +116,9 @@ class BudgetLedger:
 
     async def _prune(self, now_ms: int) -> None:
         """Delete some records of any proxy, including removed ones, that are older than the longest window."""
-        oldest_key = self._prefix + _format_time(now_ms - (MAX_OBJECTIVE_WINDOW_DAYS + 2) * DAY_MS)
-        keys = sorted(entry.key for entry in (await self._dcs.list(self._prefix)).entries if entry.key < oldest_key)
+        oldest = _format_time(now_ms - (MAX_OBJECTIVE_WINDOW_DAYS + 2) * DAY_MS)
+        entries = (await self._dcs.list(self._prefix)).entries
+        keys = sorted(entry.key for entry in entries if split_scope(entry.key.removeprefix(self._prefix))[1] < oldest)
         for key in keys[:MAX_PRUNED_RECORDS]:
             await self._dcs.delete(key)
 

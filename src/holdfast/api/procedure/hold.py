@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 
 from holdfast.api.client import ClusterClient
-from holdfast.core.config.timeouts import ProcedureTimeouts
+from holdfast.core.config.timeouts import DrainTimeouts, ProcedureTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
@@ -49,7 +49,8 @@ class PublishedHold:
         self.request = request
         self.started_at_s = time.monotonic()
         self._renewed_at_s = self.started_at_s
-        self._expected: set[str] | None = None
+        self._expected: set[str] = set()
+        self._expected_until_s = 0.0
 
     @property
     def is_valid(self) -> bool:
@@ -59,20 +60,24 @@ class PublishedHold:
 
     async def read_answers(self) -> list[HoldAcknowledgement | None]:
         """Return the answers, and None for each proxy process that has a read lease but has not answered."""
-        if self._expected is None:
+        if time.monotonic() >= self._expected_until_s:  # a proxy whose lease has ended is no longer awaited
             records = (await self._dcs.list(self._keys.proxy_epochs)).entries
             self._expected = {entry.key.removeprefix(self._keys.proxy_epochs).partition("/")[0] for entry in records}
-        prefix = self._keys.hold_acknowledgements(self.request.lease_id)
-        entries = (await self._dcs.list(prefix)).entries
-        answers = {entry.key.removeprefix(prefix): HoldAcknowledgement.from_json(entry.value) for entry in entries}
+            self._expected_until_s = time.monotonic() + DrainTimeouts().sample_interval_ms / 1000
+        prefix = self._keys.all_hold_acknowledgements
+        answers = {
+            name: HoldAcknowledgement.from_json(entry.value)
+            for entry in (await self._dcs.list(prefix)).entries
+            for name in entry.key.removeprefix(prefix).split("/", 1)
+            if entry.key == self._keys.hold_acknowledgement(self.request.lease_id, name)
+        }
         return [answers.get(name) for name in sorted(self._expected | answers.keys())]
 
     async def renew(self, interval_ms: int) -> None:
-        """Renew the lease if that is due, and stop expecting the proxies that have ended."""
+        """Renew the lease if that is due."""
         now_s = time.monotonic()
         if now_s - self._renewed_at_s >= interval_ms / 1000 and await self._dcs.keep_alive(self._lease):
             self._renewed_at_s = now_s
-            self._expected = None
 
 
 @contextlib.asynccontextmanager

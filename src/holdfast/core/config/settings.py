@@ -288,6 +288,9 @@ class ApiSettings(ListeningSection):
     """File with a read-only token for applications, proxies and commands that change nothing."""
     auth_token_file: Path | None = None
     """File with the token with which proxies read the SCRAM secrets of roles. Do not give it to applications."""
+    sidecar_file: Path | None = None
+    """File with the token and the roles of each sidecar proxy, which `holdfast init` writes. Changes apply without a
+    restart. With `dcs.enable_auth`, the primary's agent keeps an etcd user for each token."""
 
     _validate_host = field_validator("host")(_require_reachable)
 
@@ -475,6 +478,9 @@ class ListenerSettings(ListeningSection):
     """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it.
     Alternatively, the DNS name of a load balancer with the same ports, such as a Kubernetes Service, for proxies that
     share a certificate and have no lasting addresses."""
+    sidecar: str | None = Field(None, pattern=r"^[a-z][a-z0-9.-]*$")
+    """The name in `api.sidecar_file` of a proxy that serves only the application beside it. The cluster does not expect
+    it to run. Without `listen_addresses`, it accepts clients only on 127.0.0.1."""
     workers: int = Field(1, ge=1, le=32)
     """Number of processes that serve clients, each on up to one CPU core. They share the ports and the limits."""
     agent_token_file: Path | None = None

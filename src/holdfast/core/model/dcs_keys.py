@@ -6,6 +6,17 @@ PROXY_SOURCE_PREFIX = "proxy "
 """Start of a proxy's name as a source of events and as the owner of a clock. No node's name has a space."""
 
 
+def build_scope(sidecar: str | None) -> str:
+    """Return the start of every name that a sidecar writes, to which etcd confines it. Other proxies have none."""
+    return f"{sidecar}@" if sidecar else ""
+
+
+def split_scope(name: str) -> tuple[str, str]:
+    """Return the scope of a name or of an event's source, and the rest."""
+    scope, separator, rest = name.removeprefix(PROXY_SOURCE_PREFIX).partition("@")
+    return (scope + separator, rest) if separator else ("", scope)
+
+
 class DcsKeys:
     """Keys of one cluster."""
 
@@ -19,6 +30,8 @@ class DcsKeys:
         self.all_participants = f"{self.prefix}elections/"
         self.proxies = f"{self.prefix}proxies/"
         self.proxy_addresses = f"{self.prefix}proxy-addresses/"
+        self.sidecars = f"{self.prefix}sidecars/"
+        """Like ``proxy_addresses``. No credential is sent to these addresses, and no health depends on them."""
         self.proxy_hosts = f"{self.prefix}proxy-hosts/"
         """A `ProxyHost` for each host that should run a proxy, or did."""
         self.proxy_epochs = f"{self.prefix}proxy-epochs/"
@@ -30,6 +43,7 @@ class DcsKeys:
         self.events = f"{self.event_log_prefix}/"
         self.proxy_events = f"{self.events}proxies/"
         """The part of the event log that proxies may write."""
+        self.sidecar_events = f"{self.proxy_events}sidecars/"
         self.clocks = f"{self.prefix}clocks/"
         self.policy = f"{self.prefix}policy"
         self.config = f"{self.prefix}config"
@@ -65,19 +79,19 @@ class DcsKeys:
         )
         """Prefixes of the keys that are stored with the backups. Read in this order, no migration is missed."""
 
-    def list_proxy_prefixes(self) -> list[str]:
-        """Return the prefixes of all keys that a proxy writes. Its etcd user can write no others."""
-        return [
+    def list_proxy_prefixes(self, scope: str = "") -> list[str]:
+        """Return the prefixes of all keys that a proxy with this scope writes. Its etcd user can write no others."""
+        common = [
             self.proxies,
-            self.proxy_addresses,
             self.proxy_epochs,
-            self.proxy_events,
-            self.clock(PROXY_SOURCE_PREFIX),
             self.all_hold_acknowledgements,
             self.quarantined_queries,
             self.error_budget,
             self.move_reports,
         ]
+        if scope:
+            return [prefix + scope for prefix in (*common, self.sidecars, self.sidecar_events)]
+        return [*common, self.proxy_addresses, self.proxy_events, self.clock(PROXY_SOURCE_PREFIX)]
 
     def build(self, name: str) -> str:
         """Return a key of a feature. ``name`` is a constant ``*_DCS_KEY``, which tools/formats.py then records."""
@@ -95,7 +109,7 @@ class DcsKeys:
         return f"{self.proxies}{name}"
 
     def proxy_address(self, name: str) -> str:
-        return f"{self.proxy_addresses}{name}"
+        return f"{self.sidecars if split_scope(name)[0] else self.proxy_addresses}{name}"
 
     def procedure(self, kind: str, name: str) -> str:
         return f"{self.procedures}{kind}/{name}"
@@ -103,6 +117,12 @@ class DcsKeys:
     def hold_acknowledgements(self, lease_id: int) -> str:
         """Return the prefix of the proxies' answers to a hold."""
         return f"{self.all_hold_acknowledgements}{lease_id:x}/"
+
+    def hold_acknowledgement(self, lease_id: int, proxy: str) -> str:
+        """Return the key of one process's answer to a hold. That of a sidecar must begin with its scope."""
+        if split_scope(proxy)[0]:
+            return f"{self.all_hold_acknowledgements}{proxy}/{lease_id:x}"
+        return self.hold_acknowledgements(lease_id) + proxy
 
     def quarantined_query(self, fingerprint: str) -> str:
         return f"{self.quarantined_queries}{fingerprint}"

@@ -216,7 +216,7 @@ GROUPS: Final = (
         rank=2720,
         codes="reload_failed settings_need_restart restart_needed setting_overridden parameter_raised hba_edited "
         "unreadable_file upkeep_failed zone_not_applied collation_version_mismatch agent_token_invalid "
-        "certificate_expiring",
+        "certificate_expiring sidecar_impaired",
     ),
     SETUP_CHECK,
     TUNING_CHECK,

@@ -7,12 +7,14 @@ from typing import Final
 
 from pydantic import BaseModel, Field
 
+from holdfast.core.model.dcs_keys import split_scope
+
 PROXY_BACKENDS_PATH: Final = "/proxy-backends"
 
 
 def derive_process_id(secret: str) -> str:
     """Return the public name of a proxy's read lease, from which no other process can learn the ``secret``."""
-    return hashlib.sha256(secret.encode()).hexdigest()[:32]
+    return split_scope(secret)[0] + hashlib.sha256(secret.encode()).hexdigest()[:32]
 
 
 class ProxyBackends(BaseModel, frozen=True):

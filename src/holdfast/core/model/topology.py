@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Self
 
 from holdfast.core.model.cluster_state import ClusterState, NodeRecord
+from holdfast.core.model.dcs_keys import split_scope
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.rehearsal import RehearsalFailure
@@ -57,6 +58,10 @@ class ProxyRecord(JsonRecord):
     """Its failed rehearsals of servers and agents, which the primary's agent considers before a switchover."""
 
     @property
+    def is_sidecar(self) -> bool:
+        return bool(split_scope(self.name)[0])
+
+    @property
     def process_name(self) -> str:
         """The name in the process's DCS keys and events."""
         return format_process_name(self.name, self.worker)
@@ -85,6 +90,14 @@ class ProxyRecord(JsonRecord):
             match = _TCP_ADDRESS.fullmatch(address)
             if match is None or int(match[2]) > 65535:
                 raise StoredStateError(f"the proxy record cannot be read: {address!r} is not a host and a port")
+        return record
+
+    @classmethod
+    def from_sidecar(cls, name: str, raw: bytes) -> Self:
+        """Parse the record at ``name`` in `DcsKeys.sidecars`. Raises `StoredStateError` if it names another proxy."""
+        record = cls.from_json(raw)
+        if record.process_name != name or not record.is_sidecar:
+            raise StoredStateError("the proxy record cannot be read: its name differs from its key")
         return record
 
     @classmethod
@@ -119,10 +132,12 @@ class ClusterTopology(JsonRecord):
     proxies: tuple[ProxyRecord, ...] = ()
     is_complete: bool = False
     """True if the names include a full list of members: that of the cluster state, or of ``cluster.nodes``."""
+    sidecars: tuple[ProxyRecord, ...] = ()
+    """The running sidecars, which are not among the ``proxies``."""
 
     @classmethod
     def from_records(
-        cls, cluster: str, state: ClusterState | None, agents: Iterable[NodeRecord], proxies: Iterable[ProxyRecord]
+        cls, cluster: str, state: ClusterState | None, agents: Iterable[NodeRecord], proxies: Collection[ProxyRecord]
     ) -> ClusterTopology:
         """Combine the contents of the DCS."""
         addresses = {record.member.node: AgentAddress(record.api_url, record.postgres_port) for record in agents}
@@ -131,7 +146,8 @@ class ClusterTopology(JsonRecord):
             tuple(sorted(name for name, address in addresses.items() if address.postgres_port)),
             tuple(sorted(name for name, address in addresses.items() if not address.postgres_port)),
             addresses,
-            tuple(proxies),
+            tuple(proxy for proxy in proxies if not proxy.is_sidecar),
+            sidecars=tuple({proxy.name: proxy for proxy in proxies if proxy.is_sidecar}.values()),
         )
         if state is None:
             return cls(cluster).merge(published)
@@ -154,4 +170,5 @@ class ClusterTopology(JsonRecord):
             {**self.addresses, **newer.addresses},
             tuple(sorted(proxies.values(), key=lambda proxy: (proxy.home_cluster is not None, proxy.name))),
             self.is_complete or newer.is_complete,
+            newer.sidecars or self.sidecars,
         )

@@ -22,6 +22,7 @@ _NEEDS_RESTART: Final = (
     "proxy.write_port",
     "proxy.read_port",
     "proxy.api_port",
+    "proxy.sidecar",
     "proxy.workers",
     "proxy.otlp_endpoint",
 )

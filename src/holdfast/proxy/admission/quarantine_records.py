@@ -9,7 +9,7 @@ import structlog
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.crash import CrashReport
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, split_scope
 from holdfast.core.model.errors import DcsUnavailableError, HostEnvironmentError, StoredStateError
 from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
@@ -21,11 +21,17 @@ log = structlog.get_logger(__name__)
 
 
 class QuarantineRecords:
-    """Writer of local changes to the DCS, in order, and reader of other proxies' changes and of crash reports."""
+    """Writer of local changes to the DCS, in order, and reader of other proxies' changes and of crash reports.
 
-    def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts) -> None:
+    A sidecar writes records in its ``scope``, and only its instances apply those.
+    """
+
+    def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts, scope: str = "") -> None:
         self._dcs = dcs
         self._prefix = keys.quarantined_queries
+        self._scope = scope
+        self._stored: dict[str, QuarantinedQuery] = {}
+        """By scope and ID."""
         self._crashes_prefix = keys.crashes
         self._timeouts = timeouts
         self._pending_changes: deque[tuple[str, QuarantineChange]] = deque()
@@ -39,24 +45,41 @@ class QuarantineRecords:
     def apply_dcs_change(self, change: StoreChange, quarantine: Quarantine) -> None:
         match change:
             case KeyPut(entry) if entry.key.startswith(self._prefix):
-                query = _parse_record(entry)
-                if query is not None:
-                    quarantine.put_query(self._apply_pending_changes(query.id, query) or query)
+                self._update(entry.key, entry, quarantine)
             case KeyDeleted(key) if key.startswith(self._prefix):
-                quarantine.remove_query(key.removeprefix(self._prefix))
+                self._update(key, None, quarantine)
             case WatchResync(snapshot):
-                parsed = [_parse_record(entry) for entry in snapshot.entries if entry.key.startswith(self._prefix)]
-                stored = {query.id: query for query in parsed if query is not None}
-                keys = {*stored, *(key for key, _ in self._pending_changes)}
-                quarantine.replace_queries(
-                    s for key in keys if (s := self._apply_pending_changes(key, stored.get(key))) is not None
-                )
+                self._stored.clear()
+                keys = {self._store(e.key, e) for e in snapshot.entries if e.key.startswith(self._prefix)}
+                keys.update(key for key, _ in self._pending_changes)
+                quarantine.replace_queries(filter(None, map(self._select, filter(None, keys))))
                 for entry in snapshot.entries:
                     self._forward_crash(entry, quarantine, is_recent=False)
             case KeyPut(entry):
                 self._forward_crash(entry, quarantine, is_recent=True)
             case _:
                 pass
+
+    def _update(self, name: str, entry: DcsEntry | None, quarantine: Quarantine) -> None:
+        if (key := self._store(name, entry)) is None:
+            return
+        if (query := self._select(key)) is None:
+            quarantine.remove_query(key)
+        else:
+            quarantine.put_query(query)
+
+    def _store(self, name: str, entry: DcsEntry | None) -> str | None:
+        """Store or forget a record, and return its ID, unless it is unreadable or belongs to another sidecar."""
+        scope, key = split_scope(name.removeprefix(self._prefix))
+        if scope not in ("", self._scope):
+            return None
+        if entry is None:
+            self._stored.pop(scope + key, None)
+        elif query := _parse_record(entry):
+            self._stored[scope + key] = query
+        else:
+            return None
+        return key
 
     def _forward_crash(self, entry: DcsEntry, quarantine: Quarantine, *, is_recent: bool) -> None:
         if entry.key.startswith(self._crashes_prefix):
@@ -65,8 +88,10 @@ class QuarantineRecords:
             except StoredStateError as error:
                 log.error("dcs.unreadable", key=entry.key, error=str(error))
 
-    def _apply_pending_changes(self, key: str, query: QuarantinedQuery | None) -> QuarantinedQuery | None:
-        """Return the record with the unwritten local changes applied."""
+    def _select(self, key: str) -> QuarantinedQuery | None:
+        """Return an operator's ban or else the newest record, with the unwritten local changes applied."""
+        stored = filter(None, map(self._stored.get, (key, self._scope + key)))
+        query = max(stored, key=lambda each: (each.is_permanent, each.at_ms), default=None)
         for changed_key, change in self._pending_changes:
             if changed_key == key:
                 query = change(query)
@@ -88,7 +113,7 @@ class QuarantineRecords:
                 self._pending_changes.popleft()
 
     async def _write(self, key: str, change: QuarantineChange) -> None:
-        name = f"{self._prefix}{key}"
+        name = f"{self._prefix}{self._scope}{key}"
         while True:
             entry = await self._dcs.get(name)
             before = _parse_record(entry) if entry is not None else None

@@ -10,9 +10,10 @@ import structlog
 
 from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, split_scope
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.ramp import RampAction, RampRequest
+from holdfast.dcs.event_order import find_scope
 from holdfast.dcs.interface import ALL_EVENTS, Dcs, DcsEntry, KeyPut, WatchEvent, WatchResync
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.failover_progress import FailoverProgress, find_failover_progress
@@ -95,7 +96,8 @@ class RampControl:
         events = await self._dcs.read_events()
         if events and self._dcs.clock.wall_ms - events[0].time_ms < duration_ms:
             events = await self._dcs.read_events(ALL_EVENTS)
-        progress = find_failover_progress(events, self._failover_epoch, self._source, self._dcs.clock.wall_ms)
+        trusted = [event for event in events if find_scope(event) in ("", split_scope(self._source)[0])]
+        progress = find_failover_progress(trusted, self._failover_epoch, self._source, self._dcs.clock.wall_ms)
         if progress is None:
             return self._failover_epoch != self._admission.epoch
         if (

@@ -10,7 +10,7 @@ import aiohttp
 from aiohttp.connector import Connection
 
 from holdfast.core.config.settings import TlsSettings
-from holdfast.system.security.tls import PROXY_NAME, get_client_context
+from holdfast.system.security.tls import PROXY_NAME, SIDECAR_NAME, get_client_context
 
 HTTP_KEEPALIVE_INTERVAL_S = 10
 """Silence after which the kernel probes a connection to an agent or proxy. The kernel there answers."""
@@ -53,7 +53,7 @@ def refuse_proxy(connection: Connection) -> None:
     if connection.transport is None:
         return
     certificate = connection.transport.get_extra_info("peercert") or {}
-    if ("DNS", PROXY_NAME) in certificate.get("subjectAltName", ()):
+    if {("DNS", PROXY_NAME), ("DNS", SIDECAR_NAME)}.intersection(certificate.get("subjectAltName", ())):
         connection.close()
         raise aiohttp.ClientConnectionError("the server has a proxy's certificate: check which process uses the port")
 

@@ -22,6 +22,8 @@ EXPIRY_WARNING_DAYS: Final = 30
 EXPIRY_ALARM_DAYS: Final = 7
 PROXY_NAME: Final = "proxy.holdfast.invalid"
 """The additional DNS name that marks the certificate of a proxy. It never resolves (RFC 6761)."""
+SIDECAR_NAME: Final = "sidecar.holdfast.invalid"
+"""The same for a sidecar, which must not pass for a proxy: those receive the token for the secrets of all roles."""
 _DAY_S: Final = 86_400
 _EXPIRY_HINTS: Final = {
     "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast cluster certificates renew`.",
@@ -84,7 +86,8 @@ def get_client_context(settings: TlsSettings) -> ssl.SSLContext:
 
 def get_proxy_api_name(proxy: ProxyRecord) -> str | None:
     """Return the name to verify in the certificate of a proxy's API, or None for the host in its URL."""
-    return PROXY_NAME if proxy.load_balancer and (proxy.api_url or "").startswith("https:") else None
+    name = SIDECAR_NAME if proxy.is_sidecar else PROXY_NAME if proxy.load_balancer else None
+    return name if (proxy.api_url or "").startswith("https:") else None
 
 
 def get_server_context(settings: TlsSettings | None) -> ssl.SSLContext | None:

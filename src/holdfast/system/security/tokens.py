@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from holdfast.system.security.file_cache import FileCache
 class Tokens:
     """The current tokens of one or more sources. A server accepts all of them, and a client sends the first."""
 
-    def __init__(self, *sources: str | Tokens | FileCache[list[str]]) -> None:
+    def __init__(self, *sources: str | Iterable[str] | FileCache[list[str]]) -> None:
         self._sources = sources
 
     @classmethod
@@ -26,7 +26,7 @@ class Tokens:
             if isinstance(source, str):
                 yield source
             else:
-                yield from source if isinstance(source, Tokens) else source.get()
+                yield from source.get() if isinstance(source, FileCache) else source
 
     @property
     def headers(self) -> dict[str, str]:

@@ -38,6 +38,7 @@ CLUSTER_NAMES = ("main", "dr")
 """Name of the cluster in each region."""
 PROXY_HOSTS = ("p1", "p2")
 WITNESS_HOST = "w1"
+SIDECAR_HOST = "app1"
 POSTGRES_PORT = 5432
 WRITE_PORT = 6432
 READ_PORT = 6433
@@ -68,9 +69,10 @@ class HostCluster(ClusterClient):
         self.directory = directory
         """The output of ``holdfast init``."""
         self.app_password: str = secrets.token_hex(16) if home is None else home.app_password
-        self._initial_nodes = tuple(name for name in bed.hosts if name not in PROXY_HOSTS)
+        self._initial_nodes = tuple(name for name in bed.hosts if name not in (*PROXY_HOSTS, SIDECAR_HOST))
         self.proxies = PROXY_HOSTS if PROXY_HOSTS[0] in bed.hosts else _rotate(self._initial_nodes, 1)
         """The hosts whose proxies the clients use. The first primary's is last, because most drills make it fail."""
+        self._sidecars = bed.hosts.keys() & {SIDECAR_HOST}
         self.vip: str | None = json.loads((directory / "inventory.json").read_text())["vip"]
         self.proxy_workers: int | None = None
         self._parameters = parameters
@@ -98,7 +100,7 @@ class HostCluster(ClusterClient):
 
         A standby region is left waiting for ``holdfast region add``. Raises `HoldfastError`.
         """
-        scripts = {name: f"{name}/install.sh" for name in (*self._initial_nodes, *self.proxies)}
+        scripts = {name: f"{name}/install.sh" for name in (*self._initial_nodes, *self.proxies, *self._sidecars)}
         if not self._is_standby_region:
             scripts[self._initial_nodes[0]] += " --bootstrap"
         await asyncio.gather(*(asyncio.to_thread(self.hosts[name].run, script) for name, script in scripts.items()))
@@ -199,6 +201,9 @@ class HostCluster(ClusterClient):
 
     def _build_documented_dsn(self, hosts: Sequence[str], port: int) -> str:
         addresses = [self.hosts[name].address for name in hosts] if self.vip is None else [self.vip]
+        return self._build_address_dsn(addresses, port)
+
+    def _build_address_dsn(self, addresses: Sequence[str], port: int) -> str:
         ca_file = str(self.directory / "operator/ca.crt")
         strings = build_connection_strings([f"{address}:{port}" for address in addresses], ca_file, APP_DATABASE)
         return strings.libpq.replace("//", f"//{APP_USER}:{self.app_password}@", 1)
@@ -212,6 +217,11 @@ class HostCluster(ClusterClient):
     @property
     def write_dsn(self) -> str:
         return self.app_dsn(self.proxies, WRITE_PORT)
+
+    @property
+    def sidecar_dsn(self) -> str:
+        """The documented connection string for clients on `SIDECAR_HOST`."""
+        return self._build_address_dsn(["localhost"], WRITE_PORT)
 
     @property
     def read_dsn(self) -> str:
@@ -319,7 +329,9 @@ def _get_next_address(bed: Bed) -> str:
 
 
 def _write_cluster_file(bed: Bed, hosts: Sequence[Host], declaration: Mapping[str, object]) -> Path:
-    declared = {h.name: {"address": h.address, "kind": "proxy" if h.name in PROXY_HOSTS else "node"} for h in hosts}
+    kinds: dict[str, dict[str, object]] = {name: {"kind": "proxy"} for name in PROXY_HOSTS}
+    kinds[SIDECAR_HOST] = {"kind": "proxy", "roles": [APP_USER]}
+    declared = {host.name: {"address": host.address, **kinds.get(host.name, {"kind": "node"})} for host in hosts}
     path = bed.root / "cluster.json"
     path.write_text(json.dumps({"name": CLUSTER_NAMES[bed.region], "hosts": declared, **declaration}))
     return path
@@ -349,6 +361,8 @@ async def host_cluster(
     separate_proxies: bool = False,
     proxy_workers: int | None = None,
     with_vip: bool = False,
+    with_sidecar: bool = False,
+    round_trip_ms: float = 0,
     with_cpu_groups: bool = False,
     home: HostCluster | None = None,
     bin_dirs: Sequence[Path] = (),
@@ -360,6 +374,7 @@ async def host_cluster(
     With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
     nodes. With `home`, the cluster is to become its standby region. `volumes` require `namespaces.enter_namespace`.
     `with_vip` gives the proxies a virtual address, which a host other than the primary holds at first.
+    `with_sidecar` adds `SIDECAR_HOST`, whose proxy serves the application's role. `round_trip_ms` delays the links.
     `declaration` has further keys of a cluster file, which then replaces the options of ``holdfast init``.
     For `with_cpu_groups`, see `Bed.enable_cpu_groups`, and for `bin_dirs`, `open_bed`.
     """
@@ -368,6 +383,7 @@ async def host_cluster(
         directory = bed.root / "cluster"
         if with_cpu_groups:
             bed.enable_cpu_groups()
+        bed.delay_links(round_trip_ms)
 
         def create_hosts(names: Sequence[str]) -> list[Host]:
             return [bed.create_host(name, _get_next_address(bed)) for name in names]
@@ -375,9 +391,13 @@ async def host_cluster(
         options = [f"--name={CLUSTER_NAMES[bed.region]}", *init_options]
         if home is not None:
             options.append(f"--standby-of={home.directory}")
-        if with_vip:
-            options.append(f"--vip=10.77.{namespaces.SUBNETS[bed.region] + 1}.100")
+        vip = f"10.77.{namespaces.SUBNETS[bed.region] + 1}.100" if with_vip else None
         names = [f"n{number + 1}" for number in range(nodes)]
+        if with_sidecar:
+            names.append(SIDECAR_HOST)
+            declaration = {"vip": vip, **(declaration or {})}
+        elif with_vip:
+            options.append(f"--vip={vip}")
         if separate_proxies:
             names += PROXY_HOSTS
         if declaration is None:

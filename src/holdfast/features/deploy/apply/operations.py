@@ -187,7 +187,8 @@ class _ApplyRun:
             return
         reports = await cluster.fetch_required_reports(*cluster.nodes, *cluster.witnesses)
         releases = {name: "" if report is None else report.version for name, report in reports.items()}
-        releases |= {f"proxy {proxy.name}": proxy.version for proxy in cluster.topology.proxies if proxy.version}
+        proxies = (*cluster.topology.proxies, *cluster.topology.sidecars)
+        releases |= {f"proxy {proxy.name}": proxy.version for proxy in proxies if proxy.version}
         if blocker := find_release_blocker(current, changed, releases):
             raise HoldfastError(f"policy.{blocker}")
 

@@ -89,6 +89,8 @@ class DeclaredHost(DynamicSettings):
     """An IP address or a DNS name; by default, the host's name."""
     zone: ZoneName = ""
     kind: HostKind = "node"
+    roles: tuple[RoleName, ...] | None = Field(None, min_length=1)
+    """The only database roles that a host of the kind proxy serves. They make it the sidecar of an application."""
 
 
 class DeclaredBackup(DynamicSettings):

@@ -15,11 +15,12 @@ from cryptography import x509
 from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.sidecar import Sidecar, format_sidecars
 from holdfast.features.deploy.kubernetes.types import MAX_NODES, Release
 from holdfast.features.deploy.provision.certificates import list_alternative_names
 from holdfast.features.deploy.provision.rendering import SECRETS, render_tls
 from holdfast.system.security.pki import CertificateAuthority, IssuedCertificate
-from holdfast.system.security.tls import PROXY_NAME, verify_files
+from holdfast.system.security.tls import PROXY_NAME, SIDECAR_NAME, verify_files
 
 SECRET_NAMES: Final = ("credentials", "ca", "db-tls", "etcd-tls", "proxy-tls", "console", "app")
 """The Secrets, without the release's name."""
@@ -47,6 +48,14 @@ def plan_secrets(release: Release, existing: Secrets, *, has_volumes: bool) -> S
     planned = {"credentials": credentials | {key: secrets.token_hex(24) for key in missing}}
     planned |= _plan_certificates(release, existing)
     planned["console"] = _plan_console(release, existing.get("console", {}), planned)
+    sidecars = []
+    for name, roles in release.sidecars.items():
+        token = existing.get(name, {}).get("sidecar-token")
+        if not token or token not in credentials.get("sidecars", ""):  # a removal has revoked it
+            token = secrets.token_hex(24)
+        planned[name] = planned[name] | {"sidecar-token": token}
+        sidecars.append(Sidecar(name, token, roles))
+    planned["credentials"]["sidecars"] = format_sidecars(sidecars)
     application = existing.get("app", {})
     password = application.get("password") or secrets.token_hex(24)
     host = f"{release.name}-rw.{release.namespace}.svc"
@@ -74,6 +83,7 @@ def _plan_certificates(release: Release, existing: Secrets) -> Secrets:
     required = {
         "db-tls": release.nodes,
         "proxy-tls": [f"{services[0]}{domains[2]}", PROXY_NAME, *release.certificate_names],
+        **{name: ["localhost", SIDECAR_NAME] for name in release.sidecars},
     }
     if release.has_etcd:
         required["etcd-tls"] = release.list_members("etcd")
@@ -92,7 +102,7 @@ def _plan_certificates(release: Release, existing: Secrets) -> Secrets:
             if "ca" in planned and _is_due(planned.get(name), hosts, planned["ca"]["ca.crt"]):
                 with _write_files(planned["ca"]) as directory:
                     authority = CertificateAuthority.load(directory)
-                aliases = [host + domain for host in optional[name] for domain in domains_in_full]
+                aliases = [host + domain for host in optional.get(name, ()) for domain in domains_in_full]
                 issued = authority.issue(f"{release.name}-{name}", [*hosts, *aliases, "localhost", "127.0.0.1"])
                 trusted = planned.get(name, {}).get("ca.crt", authority.certificate_pem)
                 planned[name] = render_tls(trusted, issued)

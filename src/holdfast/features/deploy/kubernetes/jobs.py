@@ -162,7 +162,7 @@ class ReleaseJobs:
 
     async def _read_secrets(self) -> Secrets:
         secrets = {}
-        for suffix in SECRET_NAMES:
+        for suffix in (*SECRET_NAMES, *self.release.sidecars):
             if secret := await self.api.get(f"secrets/{self.release.name}-{suffix}"):
                 data = secret.get("data", {})
                 secrets[suffix] = {key: b64decode(data[key]).decode(errors="replace") for key in data}

@@ -8,6 +8,7 @@ from typing import Any, Final, Literal
 from pydantic import BaseModel, Field
 
 from holdfast.core.config.validation import Section
+from holdfast.features.deploy.apply.types import RoleName
 
 MAX_NODES: Final = 9
 """The highest value of ``nodes`` in the chart's schema. The certificate has the names of that many."""
@@ -29,6 +30,8 @@ class Release(Section):
     user: str
     database: str
     certificate_names: tuple[str, ...] = ()
+    sidecars: dict[str, tuple[RoleName, ...]] = Field({})
+    """The roles of each sidecar proxy, by its Secret's name without the release's."""
     restore_source: str = ""
     restore_options: tuple[str, ...] = ()
     restore_settings: dict[str, Any] = Field({})

@@ -88,8 +88,8 @@ def lists_ip_address(issued: IssuedCertificate, address: str) -> bool:
     return any(isinstance(name, x509.IPAddress) and str(name.value) == address for name in names)
 
 
-def is_proxy_certificate(issued: IssuedCertificate) -> bool:
-    return PROXY_NAME in _list_dns_names(issued)
+def is_proxy_certificate(issued: IssuedCertificate, marker: str = PROXY_NAME) -> bool:
+    return marker in _list_dns_names(issued)
 
 
 def may_be_member(issued: IssuedCertificate, member_name: str | None) -> bool:

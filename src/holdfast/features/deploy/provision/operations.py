@@ -15,6 +15,7 @@ from pydantic import ValidationError
 
 from holdfast.core.model.compatibility import omit_unused_fields
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.sidecar import Sidecar, format_sidecars
 from holdfast.features.deploy.provision import rendering
 from holdfast.features.deploy.provision.certificates import (
     MEMBER_NAME,
@@ -42,7 +43,7 @@ from holdfast.postgres.config import read_secret as read_password
 from holdfast.system.file_status import is_directory, path_exists
 from holdfast.system.files import read_secret
 from holdfast.system.security.pki import CertificateAuthority, IssuedCertificate
-from holdfast.system.security.tls import PROXY_NAME
+from holdfast.system.security.tls import PROXY_NAME, SIDECAR_NAME
 
 CA_DIRECTORY = "ca"
 _LOOPBACK = ("localhost", "127.0.0.1")
@@ -130,6 +131,7 @@ class _Planner:
             if host.name not in self._former_hosts and path_exists(taken := plan.directory / "hosts" / host.name):
                 raise ConfigurationError(f"{taken} already exists, but is not in {INVENTORY_FILE}: remove it")
         self._update_secrets()
+        self._update_sidecar_tokens()
         issued = self._update_certificates()
         if plan.is_new:
             others = [issued[holder] for holder in issued.keys() - {host.name for host in plan.inventory.hosts}]
@@ -204,6 +206,17 @@ class _Planner:
                 )
             files[f"secrets/{name}"] = f"{secrets.token_hex(24)}\n"
 
+    def _update_sidecar_tokens(self) -> None:
+        inventory = self._plan.inventory
+        sidecars = []
+        for host in inventory.sidecars:
+            name = f"hosts/{host.name}/config/sidecar-token"
+            if host in self._plan.added_hosts or not self._files.get(name, "").strip():  # a removal has revoked it
+                self._files[name] = f"{secrets.token_hex(24)}\n"
+            sidecars.append(Sidecar(host.name, self._files[name].strip(), host.roles))
+        for node in inventory.list_names("node") if inventory.has_sidecar_file else ():
+            self._files[f"hosts/{node}/config/sidecars"] = format_sidecars(sidecars)
+
     def _copy_secrets(self, directory: str, names: tuple[str, ...], *, is_added: bool = False) -> None:
         """Refuse a copy that differs. Either could be a revoked secret, which an installation would restore."""
         for name in names:
@@ -229,6 +242,8 @@ class _Planner:
             issued[host.name] = self._update_certificate(f"hosts/{host.name}/config/tls", host.name, host, names)
         for host in inventory.proxy_hosts:
             issued[host.proxy_name] = self._update_proxy_certificate(host, inventory.vip)
+        for host in inventory.sidecars:
+            issued[host.proxy_name] = self._update_proxy_certificate(host, None)
         issued[OPERATOR] = self._update_certificate(f"{OPERATOR}/tls", OPERATOR, None, ())
         if f"{READER}/tls.crt" in self._files or (
             isinstance(self._issuer, CertificateAuthority) or (self._issuer is not None and self._issuer.has(READER))
@@ -237,16 +252,24 @@ class _Planner:
         return issued
 
     def _update_proxy_certificate(self, host: Host, vip: str | None) -> IssuedCertificate:
-        names = (host.address, host.name, *(() if vip is None else (vip,)), *_LOOPBACK, PROXY_NAME)
-        issued = self._update_certificate(f"hosts/{host.name}/config/proxy", host.proxy_name, host, names)
+        # No client on another host may accept a sidecar's certificate.
+        remote = () if host.roles else (host.address, host.name, *(() if vip is None else (vip,)))
+        marker = SIDECAR_NAME if host.roles else PROXY_NAME
+        names = (*remote, *_LOOPBACK, marker)
+        stem = f"hosts/{host.name}/config/proxy"
+        issued = self._update_certificate(stem, host.proxy_name, None if host.roles else host, names)
         if vip is not None and not lists_ip_address(issued, vip):
             raise ConfigurationError(
                 f"{host.proxy_name}.crt is not valid for the virtual address: obtain one that also lists {vip}"
             )
-        if not is_proxy_certificate(issued):
+        if host.roles and is_proxy_certificate(issued):
+            raise ConfigurationError(
+                f"{host.proxy_name}.crt would let the sidecar act as another proxy: obtain one without {PROXY_NAME}"
+            )
+        if not is_proxy_certificate(issued, marker):
             raise ConfigurationError(
                 f"{host.proxy_name}.crt would let the proxy act as the agent of {host.name}: "
-                f"obtain a certificate that also lists the DNS name {PROXY_NAME}"
+                f"obtain a certificate that also lists the DNS name {marker}"
             )
         return issued
 
@@ -454,7 +477,9 @@ def _list_warnings(plan: OutputPlan, request: InitRequest) -> Iterator[str]:
         key = plan.directory / "secrets" / "backup-key"
         yield f"no backup can be restored without {key}. Keep a copy outside the cluster and the repository."
     for host in () if plan.previous is None else plan.previous.hosts:
-        if host in inventory.removed_hosts and host.kind == "proxy":
+        if host in inventory.removed_hosts and host.roles:
+            yield f"stop {host.name}. Its token is valid until all nodes have their new files."
+        elif host in inventory.removed_hosts and host.kind == "proxy":
             yield f"stop and erase {host.name}, and then run `holdfast node remove --proxy {host.address}`."
         elif host in inventory.removed_hosts:
             yield f"{host.name} has the cluster's secrets. Stop and erase it after `holdfast apply` has removed it."

@@ -51,12 +51,16 @@ def list_services(inventory: Inventory, host: Host, *, runs_etcd: bool) -> list[
         services.append("helper")
     if host in inventory.voters:
         services.append("agent" if host.kind == "node" else "witness")
-    if host in inventory.proxy_hosts:
+    if host.roles:
+        services.append("proxy")
+    elif host in inventory.proxy_hosts:
         services += ["proxy"] if inventory.vip is None else ["vip", "proxy"]
     return services
 
 
 def list_host_secrets(inventory: Inventory, host: Host) -> tuple[str, ...]:
+    if host.roles:
+        return ()
     return (*_HOST_SECRETS[host.kind], *(inventory.backup_files if host.kind == "node" else ()))
 
 
@@ -79,12 +83,13 @@ def render_installer(
 ) -> dict[str, str]:
     """Return ``install.sh``, its program, and the manifest that tells the program about the host."""
     repository = inventory.backup.get("repository", "")
+    addresses = ["0.0.0.0", "::"] if host.listens_on_all else host.listen_addresses or [host.address]
     manifest = {
         "name": host.name,
         "kind": host.kind,
         "address": host.address,
-        "listen_addresses": ["0.0.0.0", "::"] if host.listens_on_all else host.listen_addresses or [host.address],
-        "needs_resolution": host.has_dns_name and not host.listens_on_all,
+        "listen_addresses": ["127.0.0.1"] if host.roles else addresses,
+        "needs_resolution": host.has_dns_name and not (host.listens_on_all or host.roles),
         "is_adopted": bool(host.adopted_data_dir),
         "services": services,
         **_list_packages(inventory, host),

@@ -129,7 +129,11 @@ def _update_host(old: Host, new: Host, request: InitRequest) -> Host:
     key = f"hosts.{old.name}"
     if new.kind != old.kind:
         raise ConfigurationError(f"{key}.kind: {old.name} is a {old.kind}: add a host with another name instead")
-    if new.address != old.address and request.moved_host != old.name:
+    if bool(new.roles) != bool(old.roles):
+        raise ConfigurationError(
+            f"{key}.roles: a sidecar has other credentials than other proxies: add a host with another name instead"
+        )
+    if new.address != old.address and request.moved_host != old.name and not old.roles:
         raise ConfigurationError(
             f"{key}.address: the host has {old.address}: restore that, or follow "
             f"`holdfast manual runbooks/new-address`. If {old.name} has not been installed yet, it is enough to run "
@@ -144,7 +148,7 @@ def _update_host(old: Host, new: Host, request: InitRequest) -> Host:
             f"listen_all: a change would need a restart of PostgreSQL and etcd on {old.name}: restore or omit the "
             "key, and see `holdfast manual admin/setup`"
         )
-    return old.model_copy(update={"address": new.address, "zone": new.zone})
+    return old.model_copy(update={"address": new.address, "zone": new.zone, "roles": new.roles})
 
 
 def _change_hosts(inventory: Inventory, hosts: list[Host], request: InitRequest) -> Inventory:

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, Field, ValidationError
 from holdfast.core.config.settings import ClusterName, ZoneName
 from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS, Section, format_validation_error
 from holdfast.core.model.cluster_state import NodeName
+from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.apply.types import DeclaredHooks, DeclaredHost, HostKind
@@ -61,15 +62,24 @@ class Host(Section):
     """The data directory of a running server that `holdfast adopt` is to take over."""
     listens_on_all: bool = False
     initdb_options: tuple[str, ...] = ()
+    roles: Annotated[tuple[str, ...], AddedIn("0.4.0")] = ()
+    """The database roles of a sidecar; empty for any other host."""
 
     @property
     def listen_addresses(self) -> list[str]:
         """The addresses on which PostgreSQL, the agent and the proxy listen; empty for their defaults."""
+        if self.roles:
+            return []
         if self.listens_on_all:
             return ["*"]
         if self.is_loopback or self.adopted_data_dir:  # other services may have the same ports on 127.0.0.1
             return []
         return [self.address, "127.0.0.1"]
+
+    @property
+    def published_address(self) -> str:
+        """The setting ``host``. With the wildcard, each instance of a sidecar publishes its own host name."""
+        return "0.0.0.0" if self.roles and (self.address == self.name or self.listens_on_all) else self.address
 
     @property
     def has_dns_name(self) -> bool:
@@ -107,7 +117,7 @@ class Inventory(Section):
     standby_of: ClusterName | None = None
     """The cluster whose standby region these hosts were to become."""
     nodes_run_proxies: bool = True
-    """False if the cluster was created with proxy hosts."""
+    """False if the cluster was created with proxy hosts other than sidecars."""
     vip: str | None = None
     """The virtual address of the proxies."""
     has_vip_hook: bool = False
@@ -125,9 +135,18 @@ class Inventory(Section):
 
     @property
     def proxy_hosts(self) -> list[Host]:
-        """All hosts that run a proxy."""
+        """All hosts that run a proxy, except for the sidecars."""
         kinds = ("node", "proxy") if self.nodes_run_proxies else ("proxy",)
-        return [host for host in self.hosts if host.kind in kinds]
+        return [host for host in self.hosts if host.kind in kinds and not host.roles]
+
+    @property
+    def sidecars(self) -> list[Host]:
+        return [host for host in self.hosts if host.roles]
+
+    @property
+    def has_sidecar_file(self) -> bool:
+        """True even after the last sidecar's removal, so that the running agents revoke its token."""
+        return any(host.roles for host in (*self.hosts, *self.removed_hosts))
 
     @property
     def write_addresses(self) -> list[str]:
@@ -170,9 +189,11 @@ def build_host(name: str, declared: DeclaredHost, origin: str, hint: str = "") -
     """Check a host. Raises `ConfigurationError`, which begins with ``origin``."""
     if name in (OPERATOR, READER, "ca"):
         raise ConfigurationError(f"{origin}: the name is reserved for a certificate: choose another")
+    if declared.roles and declared.kind != "proxy":
+        raise ConfigurationError(f"{origin}.roles: applies only to a sidecar: add `kind: proxy`, or omit the key")
     address = name if declared.address is None else declared.address
     try:
-        return Host(name=name, address=address, zone=declared.zone, kind=declared.kind)
+        return Host(name=name, address=address, zone=declared.zone, kind=declared.kind, roles=declared.roles or ())
     except ValidationError as error:
         raise ConfigurationError(f"{origin}: {_describe(error)}{hint}") from error
 
@@ -188,7 +209,7 @@ def plan_cluster(name: str, hosts: Sequence[Host], vip: str | None = None) -> In
             name=name,
             hosts=tuple(hosts),
             dcs_members=tuple(members),
-            nodes_run_proxies=len(voters) == len(hosts),
+            nodes_run_proxies=all(host.kind != "proxy" or host.roles for host in hosts),
             vip=vip,
         )
     except ValidationError as error:
@@ -240,7 +261,7 @@ def validate_inventory(inventory: Inventory) -> None:
             "a cluster needs a single node, or at least three hosts of which two are nodes: add a node or a witness"
         )
     if not inventory.proxy_hosts:
-        raise ConfigurationError("the nodes of this cluster run no proxy: keep at least one host of the kind proxy")
+        raise ConfigurationError("the nodes of this cluster run no proxy: keep a proxy host that has no roles")
     _validate_vip(inventory)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import tomllib
@@ -14,8 +15,9 @@ import pytest
 import yaml
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.core.config.settings import NodeSettings, parse_settings
+from holdfast.core.config.settings import NodeSettings, ProxySettings, parse_settings
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.sidecar import Sidecar
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.kubernetes.credentials import plan_secrets
 from holdfast.features.deploy.kubernetes.jobs import check_values
@@ -319,3 +321,36 @@ def test_chart_has_the_version_of_the_package() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert chart["version"] == chart["appVersion"] == project["version"]
+
+
+def test_sidecar_keeps_its_token_until_it_is_removed() -> None:
+    release = RELEASE.model_copy(update={"sidecars": {"sidecar-web": ("app",)}})
+    first = plan_secrets(release, plan_secrets(RELEASE, {}, has_volumes=False), has_volumes=True)
+    token = first["sidecar-web"]["sidecar-token"]
+    assert first["sidecar-web"].keys() == {"ca.crt", "tls.crt", "tls.key", "sidecar-token"}
+    assert Sidecar.from_json(first["credentials"]["sidecars"].encode()) == Sidecar("sidecar-web", token, ("app",))
+    assert plan_secrets(release, first, has_volumes=True) == first
+    removed = first | plan_secrets(RELEASE, first, has_volumes=True)
+    assert removed["credentials"]["sidecars"] == ""
+    assert plan_secrets(release, removed, has_volumes=True)["sidecar-web"]["sidecar-token"] != token
+
+
+@needs_helm
+def test_documented_sidecar_finds_its_files_and_is_admitted() -> None:
+    page = (ROOT / "docs/admin/kubernetes.md").read_text()
+    objects = _render(yaml.safe_load(re.findall(r"`(sidecarProxies: .*?)`", page)[0]))
+    pod = yaml.safe_load(re.findall(r"```yaml\n(metadata:.*?)```", page, re.DOTALL)[0])
+    config, secret = pod["spec"]["volumes"][0]["projected"]["sources"]
+    files = objects[f"ConfigMap/{config['configMap']['name']}"]["data"]
+    text = files[config["configMap"]["items"][0]["key"]]
+    assert parse_settings(text, ProxySettings, "").proxy.sidecar
+    secrets = plan_secrets(Release.model_validate_json(files["release.json"]), {}, has_volumes=False)
+    name = secret["secret"]["name"]
+    assert set(re.findall(r"/etc/holdfast/([\w.-]+)", text)) == secrets[name.removeprefix("pg-")].keys()
+    assert any(name in rule.get("resourceNames", ()) for rule in objects["Role/pg-prepare"]["rules"])
+    peers = [{"podSelector": {"matchLabels": pod["metadata"]["labels"]}}]
+    for component, ports in (("db", [5432, 8008]), ("etcd", [2379])):
+        rule = {"from": peers, "ports": [{"port": port} for port in ports]}
+        assert rule in objects[f"NetworkPolicy/pg-{component}"]["spec"]["ingress"]
+    with pytest.raises(ValueError, match="reserved"):
+        _render({"sidecarProxies": {"web": {"roles": ["postgres"]}}})

@@ -172,3 +172,16 @@ def test_old_event_of_another_partition_does_not_show_that_nothing_was_trimmed()
     flood = [Event(4, f"{PROXY_SOURCE_PREFIX}a", INTERRUPTED_EVENT, 2)] * MAX_EVENTS
     assert classify([*ASYNC_FAILOVER, *flood], TRACKED) == ["not_recorded"]
     assert classify([*ASYNC_FAILOVER, *flood[1:]], TRACKED) == ["possibly_committed"]
+
+
+def test_later_record_cannot_restore_a_replayed_commit() -> None:
+    assert TRACKED.commit_token is not None
+    commit = InterruptedCommit(1, [TRACKED.commit_token], None, *[0] * 2)
+    events = [*record(ClientResponse.REPLAYED, commit), *record(ClientResponse.POSSIBLY_COMMITTED, commit)]
+    assert classify([*ASYNC_FAILOVER, *events], TRACKED) == ["replayed"]
+
+
+def test_old_event_of_a_proxy_does_not_show_that_a_sidecar_has_lost_none() -> None:
+    early = Event(0, f"{PROXY_SOURCE_PREFIX}a", "clients.held", 1)
+    flood = [Event(4, f"{PROXY_SOURCE_PREFIX}app@a", INTERRUPTED_EVENT, 2)] * MAX_EVENTS
+    assert classify([early, *ASYNC_FAILOVER, *flood], TRACKED) == ["not_recorded"]
