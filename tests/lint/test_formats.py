@@ -21,6 +21,8 @@ REVIEWED: dict[str, str] = {
     "ProxySettings.proxy.server_sockets": "The same.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",
+    "InterruptedCommits.tokens.*": "Only the command that reads the reports assigned possibly_interrupted.",
+    "LostTransactionReport.transactions.[].client_response": "The same.",
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 

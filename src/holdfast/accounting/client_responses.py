@@ -5,7 +5,6 @@ See docs/internals/decisions/2027-01-01-client-responses.md.
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -17,7 +16,6 @@ from holdfast.accounting.loss_proof import was_quorum_required
 from holdfast.core.model.client_response import (
     ANSWERED_EVENT,
     INTERRUPTED_EVENT,
-    INTERRUPTION_WINDOW_MS,
     AbsentAnswers,
     ClientResponse,
     InterruptedCommits,
@@ -25,13 +23,11 @@ from holdfast.core.model.client_response import (
 )
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
-from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, parse_commit_time_ms
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport
 from holdfast.core.model.quoting import format_name
 from holdfast.dcs.event_order import find_scope, find_subpartition
 from holdfast.dcs.interface import MAX_EVENTS
 
-_CLOCK_SKEW_MS: Final = 1000
-"""Difference between two hosts' clocks that ``holdfast check setup`` accepts."""
 _PROXY_EVIDENCE: Final = (INTERRUPTED_EVENT, "durability.weakened")
 
 _Record = TypeVar("_Record", InterruptedCommits, AbsentAnswers)
@@ -66,14 +62,11 @@ class _EpochEvidence:
             self._is_complete &= not answers.is_truncated
 
         self._responses: dict[str, ClientResponse] = {}
-        self._first_sent_ms: dict[str, float] = {}
-        first_commit_ms = min(parse_commit_time_ms(t.committed_at) or 0 for t in lost)
+        self._interrupted_databases: set[str] = set()
         for commits in self._read(events, INTERRUPTED_EVENT, InterruptedCommits):
             # The first record makes a token public, so any proxy could have written a later one.
             self._responses = commits.tokens | self._responses
-            for database, (sent_ms, ended_ms) in commits.untracked.items():
-                if ended_ms >= first_commit_ms - INTERRUPTION_WINDOW_MS:
-                    self._first_sent_ms[database] = min(sent_ms, self._first_sent_ms.get(database, math.inf))
+            self._interrupted_databases.update(commits.untracked)
 
         ordered = sorted(lost, key=lambda t: t.lsn)
         self._last_lsns = {_get_backend(t.commit_token): t.lsn for t in ordered if t.commit_token is not None}
@@ -124,13 +117,9 @@ class _EpochEvidence:
 
     def _classify_untracked(self, lost: LostTransaction) -> ClientResponse:
         """Classify a commit without a token. The WAL does not tell whether it came through a proxy."""
-        must_wait = self._is_synchronous and not self._opt_outs
-        for database, sent_ms in self._first_sent_ms.items():
-            if _may_be_in_database(lost, database):
-                committed_ms = parse_commit_time_ms(lost.committed_at) or math.inf
-                if must_wait or committed_ms >= sent_ms - _CLOCK_SKEW_MS:
-                    return ClientResponse.POSSIBLY_INTERRUPTED
-        if must_wait and self._has_lost_proxy:
+        if any(_may_be_in_database(lost, database) for database in self._interrupted_databases):
+            return ClientResponse.NOT_RECORDED
+        if self._is_synchronous and not self._opt_outs and self._has_lost_proxy:
             return ClientResponse.AWAITED_QUORUM
         return ClientResponse.POSSIBLY_COMMITTED
 

@@ -115,7 +115,7 @@ SELECT concat_ws(':', oid, sums[1], sums[2]), pg_conf_load_time()::text,
 _UNCLAIMED_SAMPLE_QUERY: Final = f"{_SAMPLE_QUERY} AND {_IS_NOT_CLAIMED}"
 
 _SOURCE_PATTERN: Final = (
-    f'{"|".join(list_functions(SESSION_TRAITS))}|pg_settings|pg_temp|spi_|min_messages|u&"'
+    f'{"|".join(list_functions(SESSION_TRAITS))}|pg_settings|pg_stat_activity|pg_temp|spi_|min_messages|u&"'
     "|[[:<:]](execute|(un)?listen|notify|prepare|deallocate|discard|reset|temp|temporary|hold)[[:>:]]"
     "|(^|;|[*]/|--.*|[[:<:]](begin|then|else|loop))[[:space:]]*[[:<:]]set[[:>:]]"
     "|current_setting"  # only a function that reads a custom parameter may reveal its name
@@ -132,6 +132,8 @@ WITH calls AS (
     WHERE proname = ANY ('{{{", ".join(list_functions(SESSION_TRAITS))}}}')
 ), expressions (tree) AS ({_EXPRESSIONS})
 SELECT sample.*, EXISTS (TABLE pg_foreign_table)
+  OR EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relpersistence = 'u')
+  OR EXISTS (SELECT FROM pg_trigger WHERE oid >= 16384 AND tgdeferrable AND NOT tgisinternal)
   OR NOT (has_function_privilege('public', 3577, 'execute') AND has_function_privilege('public', 5060, 'execute'))
   OR (SELECT coalesce(sum(octet_length(prosrc)), 0) FROM pg_proc WHERE oid >= 16384) > {_SEARCHED_BYTES_MAX}
   OR EXISTS (SELECT FROM pg_proc WHERE oid >= 16384

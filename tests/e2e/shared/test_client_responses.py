@@ -34,7 +34,8 @@ EXPECTED = {
     "timed_out": ClientResponse.DISCONNECTED,
     "acknowledged": ClientResponse.POSSIBLY_COMMITTED,
     "direct": ClientResponse.REPORTED_ABSENT,
-    "autocommit": ClientResponse.POSSIBLY_INTERRUPTED,
+    "autocommit": ClientResponse.REPLAYED,
+    "untracked": ClientResponse.NOT_RECORDED,
 }
 WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND datname = 'app'"
 
@@ -56,7 +57,7 @@ async def lose_payments(cluster: LocalCluster, stack: contextlib.AsyncExitStack)
         clients[name] = client = await connect(await cluster.direct_dsn(old) if name == "direct" else cluster.write_dsn)
         stack.push_async_callback(client.close)
         await client.execute(f"CREATE TABLE paid_{name} (amount int)".encode())
-        if name != "autocommit":
+        if name not in ("autocommit", "untracked"):
             await client.execute("BEGIN")
             await client.execute(f"INSERT INTO paid_{name} VALUES (500)".encode())
             await emit_token(client, name)
@@ -68,7 +69,9 @@ async def lose_payments(cluster: LocalCluster, stack: contextlib.AsyncExitStack)
             clients[name].pgconn.send_query(b"COMMIT")
         retried = asyncio.create_task(clients["retried"].execute("COMMIT"))
         autocommit = asyncio.create_task(clients["autocommit"].execute("INSERT INTO paid_autocommit VALUES (500)"))
-        while await (await observer.execute(WAITING)).fetchone() != (4,):  # noqa: ASYNC110
+        script = "SELECT 1; INSERT INTO paid_untracked VALUES (500)"
+        untracked = asyncio.create_task(clients["untracked"].execute(script.encode()))
+        while await (await observer.execute(WAITING)).fetchone() != (5,):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await clients["timed_out"].close()
         await clients["acknowledged"].execute("SELECT 1")  # the proxy has now seen the other client leave
@@ -78,8 +81,9 @@ async def lose_payments(cluster: LocalCluster, stack: contextlib.AsyncExitStack)
             assert (await look_up(cluster, "direct", before.epoch)).is_present is False
     with pytest.raises(psycopg.errors.SerializationFailure):
         await retried
+    assert (await autocommit).rowcount == 1
     with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
-        await autocommit
+        await untracked
 
 
 async def test_only_the_acknowledged_payment_is_restored_by_default(cluster: LocalCluster) -> None:
@@ -95,10 +99,10 @@ async def test_only_the_acknowledged_payment_is_restored_by_default(cluster: Loc
     async with await connect(cluster.superuser_dsn(leader, "app")) as client:
         await client.execute("INSERT INTO paid_retried VALUES (500)")
         run = await run_psql(Path(cluster.file.postgresql.path, "psql"), cluster.write_dsn, script)
-        assert "1 restored, 0 already restored, 1 not selected, 3 left" in run.summary, run
+        assert "1 restored, 0 already restored, 2 not selected, 3 left" in run.summary, run
         for name in EXPECTED:
             payments = await (await client.execute(f"TABLE paid_{name}".encode())).fetchall()
-            assert payments == ([(500,)] if name in ("retried", "acknowledged") else [])
+            assert payments == ([(500,)] if name in ("retried", "acknowledged", "autocommit") else [])
 
     # A proxy that dies after its response loses its buffered events. The agent's record precedes the response.
     events = [event for event in await cluster.events() if event.kind != INTERRUPTED_EVENT]

@@ -246,9 +246,9 @@ async def test_shutdown_and_admin_state_continue_in_the_other_cluster(move: Move
 
 async def test_transaction_that_does_not_end_is_terminated(move: Move, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ProxyTimeouts, "move_report_interval_ms", 20)
-    monkeypatch.setattr(ProxyTimeouts, "move_timeout_ms", 100)
     proxy = await move.start()
     await move.prepare()
+    monkeypatch.setattr(ProxyTimeouts, "move_timeout_ms", 100)
     async with await move.cluster.connect() as connection:
         await connection.execute("begin")
         await move.switch_to("next")

@@ -109,7 +109,7 @@ async def test_only_transactions_that_write_get_a_token(tracking_cluster: Cluste
                 (("begin", "select adds()", "commit"), 1),
                 (("begin", "notify jobs", "commit"), 1),
                 (("begin read only", "select pg_notify('jobs', '')", "commit"), 1),
-                (("insert into tracked values (1)",), 0),
+                (("insert into tracked values (1)",), 1),
                 (("begin", "savepoint s", "insert into tracked values (1)", "commit"), 1),
                 (("begin", "insert into tracked values (1)", "set transaction read only", "commit"), 1),
                 (("begin", "with i as (insert into tracked values (1) returning n) table i", "commit"), 1),

@@ -97,13 +97,16 @@ async def pending_commit(connection: Connection, pause: Pause) -> None:
 
 
 async def autocommit_extended(connection: Connection, pause: Pause) -> None:
-    with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
-        await connection.execute(INSERT, (8,))
+    await connection.execute(INSERT, (8,))
 
 
 async def autocommit_simple(connection: Connection, pause: Pause) -> None:
+    await connection.execute("insert into orders values (9)")
+
+
+async def untracked_write(connection: Connection, pause: Pause) -> None:
     with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
-        await connection.execute("insert into orders values (9)")
+        await connection.execute("do $$ begin insert into orders values (10); end $$")
 
 
 async def different_row(connection: Connection, pause: Pause) -> None:
@@ -132,11 +135,11 @@ async def unlogged_source(connection: Connection, pause: Pause) -> None:
 
 REPLAYED = (
     *(idle_in_transaction, prepared_statements, pipeline, failed_savepoint, running_statement),
-    *(contended_row, contended_row, pending_commit),
+    *(contended_row, contended_row, pending_commit, autocommit_extended, autocommit_simple),
 )
 MISMATCHED = (different_row, different_notice)
 UNPROVEN = (unlogged_source,)
-IN_DOUBT = (autocommit_extended, autocommit_simple)
+IN_DOUBT = (untracked_write,)
 WAITING_SESSIONS = "select count(*) from pg_stat_activity where wait_event_type = 'Lock' or wait_event = 'SyncRep'"
 
 
@@ -175,6 +178,7 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
 
     scenarios = (*REPLAYED, *MISMATCHED, *UNPROVEN, *IN_DOUBT)
     connections = [await pair.cluster.connect() for _ in scenarios]
+    await fetch(connections[0], "select 1")  # writes outside a block are tracked once the catalog has been checked
     with pair.n1.session("app") as locking:
         locking.execute("begin; lock table blocked")
         async with asyncio.TaskGroup() as group:
@@ -192,11 +196,11 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
         "outcome_unknown": len(IN_DOUBT),
     }
     assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(scenarios) - len(REPLAYED)
-    assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 8)],)]
+    assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 10)],)]
     assert pair.n2.query("table counter", "app") == [(2,)]
     events = await pair.cluster.wait_for_events(INTERRUPTED_EVENT, lambda found: any(e.detail["tokens"] for e in found))
     records = [InterruptedCommits.model_validate(event.detail) for event in events]
-    assert [response for record in records for response in record.tokens.values()] == [ClientResponse.REPLAYED]
+    assert [response for record in records for response in record.tokens.values()] == [ClientResponse.REPLAYED] * 3
     assert {database for record in records for database in record.untracked} == {"app"}
 
 

@@ -137,11 +137,9 @@ class Backend:
             self._queue_response(m.message(m.BIND_COMPLETE))
         elif kind == m.DESCRIBE:
             parameters = m.message(m.PARAMETER_DESCRIPTION, b"\0\0") if body[:1] == b"S" else b""
-            described = self._texts.get(body[1:-1], b"") if parameters else body
-            self._queue_response(
-                parameters
-                + (_DESCRIPTION if described.startswith(b"select") or len(described) % 2 else m.message(m.NO_DATA))
-            )
+            described = (self._texts if parameters else self._portals).get(body[1:-1], b"")
+            has_rows = described.startswith(b"select") or b"returning" in described
+            self._queue_response(parameters + (_DESCRIPTION if has_rows else m.message(m.NO_DATA)))
         elif kind == m.CLOSE:
             if body[:1] == b"S":
                 self._texts.pop(body[1:-1], None)

@@ -163,6 +163,7 @@ class SessionHarness:
         self.session._state_check = SkippedStateCheck(session.exchange, session.links, session.delivery)
         self.session.may_use_fast_path = self._fast
         self.session.link.catalog.due_s = self.session.link.catalog.budget_available_s = math.inf
+        self.session.link.catalog.is_loaded = True
         self.client.session, self.client.timer, self.client.output = self.session, self.session.timer, self.sink
         self.backends: list[Backend] = []
         self.held_back = b""
@@ -470,4 +471,5 @@ class SessionHarness:
 
 
 def _described(response: PendingResponse) -> tuple[object, ...]:
-    return tuple(getattr(response, name) for name in PendingResponse.__slots__)
+    values = [getattr(response, name) for name in PendingResponse.__slots__]
+    return tuple(_described(value) if isinstance(value, PendingResponse) else value for value in values)

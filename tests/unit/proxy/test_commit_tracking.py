@@ -200,11 +200,37 @@ async def test_lost_commit_is_answered_with_its_resolved_outcome() -> None:
     assert harness.endpoint.counters.outcomes_unknown == 1
 
 
-@pytest.mark.parametrize("statement", [m.query("insert into t values (1)"), EXTENDED_INSERT], ids=["Query", "Execute"])
-async def test_write_outside_a_block_is_sent_unchanged_and_stays_in_doubt(statement: bytes) -> None:
-    output, harness = await lose([statement], 0, TransactionOutcome.ABORTED)
-    assert harness.backends[0].sink.written == statement
-    assert b"C08007\0" in output
+RETURNING = b"insert into t values (1) returning n"
+AUTOCOMMITS = {"Query": m.query(RETURNING), "Execute": parsed(b"", RETURNING) + executed(b"") + m.SYNC_MESSAGE}
+
+
+@pytest.mark.parametrize("statement", AUTOCOMMITS.values(), ids=list(AUTOCOMMITS))
+async def test_lost_write_outside_a_block_is_answered_with_its_outcome(statement: bytes) -> None:
+    whole, _, _ = run_session("session", [(statement, 100)], tracking=False, fast=False)
+    output, harness = await lose([statement], 95, TransactionOutcome.COMMITTED)
+    assert harness.sink.written == whole
+    assert b"INSERT 0 1" in output
+    assert b"CVC001\0" in (await lose([statement], 0, TransactionOutcome.COMMITTED))[0]
+    for outcome, sqlstate in ((TransactionOutcome.ABORTED, b"C40001"), (TransactionOutcome.UNKNOWN, b"C08007")):
+        output, harness = await lose([statement], 95, outcome)
+        assert sqlstate in output
+        assert b"INSERT 0 1" not in harness.sink.written
+
+
+@pytest.mark.parametrize("fast", [False, True], ids=["general", "fast"])
+@pytest.mark.parametrize("statement", AUTOCOMMITS.values(), ids=list(AUTOCOMMITS))
+async def test_client_sees_nothing_of_a_write_before_its_commit(statement: bytes, fast: bool) -> None:
+    harness = SessionHarness("session", fast=fast, tracking=True)
+    try:
+        before = len(harness.sink.written)
+        harness.send(statement, 0)
+        harness.observe()
+        while harness.backends[0].pending:
+            assert len(harness.sink.written) == before
+            harness.answer(10 if len(harness.backends[0].pending) > 10 else 100)
+        assert harness.sink.written.endswith(READY)
+    finally:
+        harness.close()
 
 
 async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() -> None:

@@ -375,6 +375,7 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
         ]
     )
     @example([("send", (m.query("select 1; set y = 2"), 0)), ("answer", (50,)), ("answer", (100,))])
+    @example([("send", (m.query("insert into t values (1)"), 0))])
     @example(MADE_BESIDE)
     @example(MADE_TWICE)
     @example(LOST_AFTER_PIPELINED_ERROR)

@@ -182,7 +182,7 @@ async def test_pending_commit_is_replayed_only_if_it_is_proved_undone(
         assert outcome is not TransactionOutcome.ABORTED or not sqlstates(output)
 
 
-@pytest.mark.parametrize("sql", [f"begin; {INSERT}; commit", "select writes()", INSERT, extended(INSERT)])
+@pytest.mark.parametrize("sql", [f"begin; {INSERT}; commit", "select writes()", "call p()", extended("call p()")])
 async def test_untracked_commit_is_not_replayed(sql: str | bytes) -> None:
     async with ReplayHarness() as harness:
         harness.start(sql)

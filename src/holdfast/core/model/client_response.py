@@ -14,8 +14,6 @@ INTERRUPTED_EVENT: Final = "commits.interrupted"
 """A proxy's record of the commits that it did not acknowledge."""
 ANSWERED_EVENT: Final = "outcomes.answered"
 """An agent's record of the transactions that it is about to report as absent."""
-INTERRUPTION_WINDOW_MS: Final = 60_000
-"""Time after its interruption for which a statement without a token is assumed to be able to commit."""
 
 
 class ClientResponse(StrEnum):
@@ -28,7 +26,6 @@ class ClientResponse(StrEnum):
     OUTCOME_UNKNOWN = "outcome_unknown"
     DISCONNECTED = "disconnected"
     REPORTED_ABSENT = "reported_absent"
-    POSSIBLY_INTERRUPTED = "possibly_interrupted"
     AWAITED_QUORUM = "awaited_quorum"
     NOT_RECORDED = "not_recorded"
 
@@ -65,7 +62,6 @@ _DESCRIPTIONS: Final = {
     ClientResponse.OUTCOME_UNKNOWN: "reported as outcome unknown",
     ClientResponse.DISCONNECTED: "unanswered when the session ended",
     ClientResponse.REPORTED_ABSENT: "reported as absent by a lookup",
-    ClientResponse.POSSIBLY_INTERRUPTED: "possibly reported as outcome unknown",
     ClientResponse.AWAITED_QUORUM: "presumably still waiting for a standby",
     ClientResponse.NOT_RECORDED: "with no record of the response",
 }
@@ -88,7 +84,7 @@ class InterruptedCommits(BaseModel):
     commit_epoch: int
     tokens: dict[str, ClientResponse] = {}
     untracked: dict[str, tuple[int, int]] = {}
-    """For commits without a token, by database: Unix milliseconds of the first request and the last interruption."""
+    """The databases of commits without a token. Only 0.3.0 reads the values, a period in Unix milliseconds."""
 
 
 class AbsentAnswers(BaseModel):

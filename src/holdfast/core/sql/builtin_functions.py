@@ -38,9 +38,13 @@ class Trait(Flag):
     """It reads relations that the statement names in a string, or not at all."""
     NOTIFIES = auto()
     READS_SEQUENCE = auto()
+    SHOWS_PROTOCOL = auto()
+    """Its result shows whether the running statement was sent as a simple query."""
 
 
-SESSION_TRAITS: Final = Trait.SETS_STATE | Trait.RUNS_QUERY | Trait.NOTIFIES | Trait.READS_SEQUENCE
+SESSION_TRAITS: Final = (
+    Trait.SETS_STATE | Trait.RUNS_QUERY | Trait.NOTIFIES | Trait.READS_SEQUENCE | Trait.SHOWS_PROTOCOL
+)
 """The traits for which the proxy must examine the code that calls a function."""
 
 # Each entry is a regular expression for Python and PostgreSQL. Those with `SESSION_TRAITS` or `LOCKS` are plain names.
@@ -58,6 +62,7 @@ _FUNCTIONS: Final = {
     Trait.NOTIFIES | Trait.WRITES | Trait.DISCARDED | Trait.STANDBY_REJECTS: "pg_notify",
     Trait.SETS_STATE | Trait.WRITES | Trait.ON_STANDBY: "set_config",
     Trait.SETS_STATE: "setseed",
+    Trait.SHOWS_PROTOCOL: "statement_timestamp pg_cursor pg_stat_get_activity",
     Trait.SETS_STATE | Trait.LOCKS | Trait.DISCARDED: """
         pg_advisory_lock pg_advisory_lock_shared pg_try_advisory_lock pg_try_advisory_lock_shared pg_advisory_unlock
         pg_advisory_unlock_shared pg_advisory_unlock_all""",

@@ -10,22 +10,23 @@ from typing import Final
 
 from pydantic import JsonValue
 
-from holdfast.core.model.client_response import INTERRUPTION_WINDOW_MS, ClientResponse, InterruptedCommits
+from holdfast.core.model.client_response import ClientResponse, InterruptedCommits
 from holdfast.system import schedule
 
 _EVENT_INTERVAL_S: Final = 1.0
 _COMMITS_PER_EVENT: Final = 2000
+_ABANDONED_WINDOW_MS: Final = 60_000
+"""Time for which the work of a session that has ended is assumed to be able to commit."""
 
 
 @dataclass(frozen=True, slots=True)
 class InterruptedCommit:
-    """Unanswered work of one session. ``sent_ms`` and ``ended_ms`` are Unix time."""
+    """Unanswered work of one session. ``ended_ms`` is Unix time."""
 
     epoch: int
     tokens: Sequence[str]
     untracked_database: str | None
     """The session's database, if the work may also have committed without a token."""
-    sent_ms: int
     ended_ms: int
 
 
@@ -45,7 +46,7 @@ class InterruptedCommitLog:
     def add_abandoned(self, commit: InterruptedCommit) -> None:
         """Keep a commit whose session has ended. That is common, so it is recorded only by `release_abandoned`."""
         self._abandoned.append(commit)
-        while self._abandoned[0].ended_ms < commit.ended_ms - INTERRUPTION_WINDOW_MS:
+        while self._abandoned[0].ended_ms < commit.ended_ms - _ABANDONED_WINDOW_MS:
             self._abandoned.popleft()
 
     def release_abandoned(self) -> None:
@@ -67,8 +68,7 @@ class InterruptedCommitLog:
             for commit, response in batch:
                 record = records.setdefault(commit.epoch, InterruptedCommits(commit_epoch=commit.epoch))
                 record.tokens.update(dict.fromkeys(commit.tokens, response))
-                if (database := commit.untracked_database) is not None:
-                    sent_ms, ended_ms = record.untracked.get(database, (commit.sent_ms, commit.ended_ms))
-                    record.untracked[database] = min(sent_ms, commit.sent_ms), max(ended_ms, commit.ended_ms)
+                if commit.untracked_database is not None:
+                    record.untracked[commit.untracked_database] = 0, commit.ended_ms
             for record in records.values():
                 self.record(record.model_dump(mode="json"))

@@ -13,6 +13,8 @@ WORKER_CONNECTS_MIN: Final = 4
 FULL_SERVER_RETRIERS_MAX: Final = 4
 """Sessions that retry concurrently when a server is at its connection limit."""
 
+WITHHELD_BYTES_MAX: Final = 64 * 1024
+"""A larger response is streamed, after which no other attempt can answer instead."""
 HELD_BYTES_MAX: Final = 64 * 1024
 """Input buffered for a waiting client before the proxy stops reading from it."""
 

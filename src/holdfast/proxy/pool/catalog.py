@@ -35,6 +35,7 @@ from holdfast.proxy.protocol.catalog_queries import (
     build_definitions_query,
     build_versions_query,
 )
+from holdfast.proxy.protocol.commit_tracking import TokenForm, choose_token_form
 from holdfast.proxy.protocol.stateful_objects import (
     LOCKED_MARK,
     STEP_SIZE,
@@ -113,6 +114,12 @@ class CatalogCache(CatalogCheckSchedule):
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
 
+    def choose_token_form(self, text: bytes, is_query: bool) -> TokenForm:
+        """Return `choose_token_form` for this database. A write is not tracked before the first check."""
+        return (
+            choose_token_form(text, is_query, self.hazards) if self.is_loaded or self._is_stateless else TokenForm.NONE
+        )
+
     def require_definitions(self) -> None:
         """Read the catalog even without stateful code, for the objects that depend on sequences or on the primary."""
         self._needs_definitions = True
@@ -162,7 +169,9 @@ class CatalogCache(CatalogCheckSchedule):
         is_unchanged = version.checksum == self._checksum
         self._is_changing = self._is_loaded and not is_unchanged
         self._record_checksum(version.checksum)
-        has_effects = version.has_stateful_code or self.has_hazards or self.hazards.untracked is not None
+        has_effects = (
+            version.has_stateful_code or self.has_hazards or self.hazards.untracked or self.hazards.token_sensitive
+        )
         self._is_stateless = not (has_effects or self._needs_definitions)
         if self._is_stateless or self._is_complete:
             return None

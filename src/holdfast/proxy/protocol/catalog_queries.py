@@ -142,6 +142,8 @@ WITH builtin AS (
     FROM routines p
   UNION ALL SELECT relname, relname, 'unlogged' FROM relations WHERE relpersistence = 'u' AND relkind = 'r'
   UNION ALL SELECT relname, relname || '=', 'holdfast_remote' FROM relations WHERE relkind = 'f'
+  UNION ALL SELECT relname, relname || '=', 'holdfast_deferred' FROM relations r
+    WHERE EXISTS (SELECT FROM pg_trigger WHERE tgrelid = r.oid AND tgdeferrable AND NOT tgisinternal)
   UNION ALL SELECT name, name || '=', 'update pg_settings' FROM parts
     WHERE catalog = 'pg_rewrite'::regclass AND 'pg_settings'::regclass::oid = ANY (used_relations)
   UNION ALL SELECT name, key, CASE WHEN is_too_large THEN {_TOO_LARGE}

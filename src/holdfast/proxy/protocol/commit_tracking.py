@@ -3,6 +3,9 @@
 The token is a transactional logical message, which precedes the COMMIT of a block. A block that is known to
 have written gets it from a FunctionCall, which needs no parsing or planning. Otherwise a hidden statement emits it on
 the condition that the transaction has an XID, so that a read-only commit does not wait for the standbys.
+
+Outside a block, that statement and a Flush precede the Sync that commits, so the result leaves the server before the
+commit record does. A simple query commits by itself, and is therefore converted to the extended protocol.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from holdfast.core.sql.readonly import may_call_writing_function
 from holdfast.core.sql.script import analyze, split_statements
 from holdfast.core.sql.sqlcommenter import strip_tags
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
+from holdfast.proxy.protocol.stateful_objects import PROTOCOL_OBSERVER, Hazards
 
 _SLASH: Final = ord("/")
 """Text without this byte has no tags, which spares the compiled module a call of Python code."""
@@ -41,13 +45,13 @@ TEXT_BYTES_MAX: Final = 16 * 1024
 """Longer statements are not analyzed."""
 
 _TOKEN_STATEMENT: Final = b"holdfast_commit_token"
-_CONVERTED_STATEMENT: Final = b"holdfast_plain"
-"""Name under which a simple query is resent with the extended protocol."""
+_HIDDEN_STATEMENT: Final = b"holdfast_plain"
 _READ_ONLY_STATEMENT: Final = b"holdfast_read_only"
 _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
 _INTO: Final = re.compile(rb"\binto\b")
 _WRITE_WORD: Final = re.compile(rb"\b(?:insert|update|delete|merge)\b")
+_FIRST_WORD: Final = re.compile(rb"(?>(?:\s++|--[^\n\r]*+|/\*(?>(?:[^*/]++|\*(?!/)|/(?!\*))*)\*/)*)(\w*+)")
 _PARAMETER: Final = re.compile(rb"\$\d")
 _WRITE_TAGS: Final = (b"INSERT", b"UPDATE", b"DELETE", b"MERGE")
 _NEUTRAL_TAGS: Final = (b"SET\0", b"SHOW", b"SAVEPOINT", b"RELEASE")
@@ -83,6 +87,39 @@ class Writes(IntEnum):
     POSSIBLE = 2
     CERTAIN = 3
     """A command tag has reported changed rows, or the transaction may get its XID during the commit."""
+
+
+class TokenForm(IntEnum):
+    """The commit token of a write outside a block."""
+
+    NONE = 0
+    CONDITIONAL = 1
+    FORCED = 2
+    """The write may notify, which assigns an XID only during the commit."""
+
+
+def choose_token_form(text: bytes, is_query: bool, hazards: Hazards) -> TokenForm:
+    """Return the token for a statement outside a block: none unless it is one write whose result cannot change.
+
+    ``is_query`` tells whether it is a simple query. Most texts need no analysis, because their constants vary.
+    """
+    if len(text) > TEXT_BYTES_MAX:
+        return TokenForm.NONE
+    lowered = text.lower()
+    match = _FIRST_WORD.match(lowered)
+    command = b"" if match is None else match[1]
+    if command not in _WRITES and not (command == b"with" and _WRITE_WORD.search(lowered)):
+        return TokenForm.NONE
+    may_have_parameters = is_query and b"$" in text and _PARAMETER.search(text) is not None
+    needs_analysis = command == b"with" or may_have_parameters or _has_inner_semicolon(text)
+    if needs_analysis and classify_statement(text) is not StatementKind.WRITE:
+        return TokenForm.NONE
+    if (may_have_parameters and has_parameters(text)) or b"\0" in text or PROTOCOL_OBSERVER.search(lowered):
+        return TokenForm.NONE
+    if hazards.token_sensitive is not None and hazards.token_sensitive.is_named_in(text):
+        return TokenForm.NONE
+    may_notify = writes_at_commit(text) or (hazards.untracked is not None and hazards.untracked.is_named_in(text))
+    return TokenForm.FORCED if may_notify else TokenForm.CONDITIONAL
 
 
 def classify_statement(text: bytes) -> StatementKind:
@@ -226,16 +263,24 @@ def build_token_messages(content: bytes, *, is_forced: bool = False) -> Outgoing
     ]
 
 
+def build_autocommit_token(content: bytes, *, is_forced: bool) -> OutgoingMessages:
+    """Build the messages that precede the Sync of a write outside a block."""
+    return [*build_token_messages(content, is_forced=is_forced), (m.message(m.FLUSH), None)]
+
+
 def build_extended_query(text: bytes) -> OutgoingMessages:
-    """Convert a simple query to extended-protocol messages, without the Sync, so that it can join a batch."""
-    execute = PendingResponse(ResponseState.EXECUTE, text)
+    """Convert a simple query to extended-protocol messages, without the Sync, so that it can join a batch.
+
+    Like the query, they leave no unnamed statement. The portal keeps its own reference to the plan.
+    """
+    describe = PendingResponse(ResponseState.DESCRIBE, is_converted_query=True)
+    describe.successor = PendingResponse(ResponseState.EXECUTE, text, is_converted_query=True)
     return [
-        (m.close_statement(b""), _hidden(ResponseState.CLOSE)),  # a simple query drops the unnamed statement
-        *_build_prepare(_CONVERTED_STATEMENT, text, b"\0\0"),
-        (m.message(m.BIND, b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)), _hidden(ResponseState.BIND)),
-        (m.message(m.DESCRIBE, b"P\0"), PendingResponse(ResponseState.DESCRIBE, is_converted_query=True)),
-        (m.message(m.EXECUTE, b"\0" + bytes(4)), execute),
-        (m.close_statement(_CONVERTED_STATEMENT), _hidden(ResponseState.CLOSE)),
+        (m.parse(b"", text + bytes(3)), _hidden(ResponseState.PARSE)),
+        (m.message(m.BIND, bytes(8)), _hidden(ResponseState.BIND)),
+        (m.close_statement(b""), _hidden(ResponseState.CLOSE)),
+        (m.message(m.DESCRIBE, b"P\0"), describe),
+        (m.message(m.EXECUTE, bytes(5)), describe.successor),
     ]
 
 
@@ -255,11 +300,11 @@ def build_read_only_messages() -> OutgoingMessages:
 def build_hidden_command(sql: bytes) -> OutgoingMessages:
     """Build the messages, without a Sync, that run ``sql`` and keep the client's unnamed statement and portal."""
     return [
-        *_build_prepare(_CONVERTED_STATEMENT, sql, b"\0\0"),
-        (m.message(m.BIND, (_CONVERTED_STATEMENT + b"\0") * 2 + bytes(6)), _hidden(ResponseState.BIND)),
-        (m.message(m.EXECUTE, _CONVERTED_STATEMENT + b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
-        (m.message(m.CLOSE, b"P" + _CONVERTED_STATEMENT + b"\0"), _hidden(ResponseState.CLOSE)),
-        (m.close_statement(_CONVERTED_STATEMENT), _hidden(ResponseState.CLOSE)),
+        *_build_prepare(_HIDDEN_STATEMENT, sql, b"\0\0"),
+        (m.message(m.BIND, (_HIDDEN_STATEMENT + b"\0") * 2 + bytes(6)), _hidden(ResponseState.BIND)),
+        (m.message(m.EXECUTE, _HIDDEN_STATEMENT + b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
+        (m.message(m.CLOSE, b"P" + _HIDDEN_STATEMENT + b"\0"), _hidden(ResponseState.CLOSE)),
+        (m.close_statement(_HIDDEN_STATEMENT), _hidden(ResponseState.CLOSE)),
     ]
 
 
@@ -306,7 +351,7 @@ def build_committed_response(pending: Sequence[PendingResponse]) -> bytes | None
         elif state is ResponseState.QUERY and is_commit:
             out += [*([] if response.completed_count else [_COMMIT_COMPLETE]), m.ready_for_query(m.IDLE)]
         elif state is ResponseState.SYNC:
-            out.append(m.ready_for_query(m.IDLE))
+            out += [response.deferred, m.ready_for_query(m.IDLE)]
         else:
             return None
     return b"".join(out)

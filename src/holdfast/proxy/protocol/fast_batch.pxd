@@ -29,7 +29,10 @@ cdef int _READY_FOR_QUERY
 cdef int _EXECUTE_STATE
 cdef object _COMMIT
 cdef int _SPACE
-cdef bytes _NO_COMMIT_INITIALS
+cdef bytes _COMMIT_INITIALS
+cdef bytes _WRITE_INITIALS
+cdef bytes _SYNC_MESSAGE
+cdef bytes _SYNC_STATES
 cdef bytes _RANKS
 cdef tuple _REQUEST_STATES
 cdef int _SYNC_RANK
@@ -56,6 +59,8 @@ cdef class _Template:
 cdef dict _TOKEN_CALLS
 cdef _Template _TOKEN_BEFORE_QUERY
 cdef _Template _TOKEN_BEFORE_EXECUTE
+cdef dict _TOKENS_BEFORE_SYNC
+cdef _Template _CONVERTED_QUERY
 
 
 @cython.final
@@ -85,6 +90,7 @@ cdef class FastBatch:
     cdef Py_ssize_t _request_index
     cdef list _forwarded
     cdef bytes _partial_message
+    cdef bint _withholds_result
 
     @cython.locals(size=Py_ssize_t, kind=int, length="long long")
     cpdef bint try_begin(self, bytes data, dict texts) except -1
@@ -95,8 +101,17 @@ cdef class FastBatch:
     @cython.locals(body=Py_ssize_t, name_end=Py_ssize_t, sql_end=Py_ssize_t, portal_end=Py_ssize_t, name=bytes, sql=bytes)
     cdef bint _accept_message(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end, dict texts) except -1
 
-    @cython.locals(text=bytes, position=Py_ssize_t)
     cpdef bint may_commit(self) except -1
+
+    cpdef bint may_write(self) except -1
+
+    @cython.locals(text=bytes, position=Py_ssize_t)
+    cdef bint _begins_with(self, bytes initials) except -1
+
+    cdef bint _executes(self) except -1
+
+    @cython.locals(states=bytes, template=_Template)
+    cdef bytes add_autocommit_token(self, bytes data, bytes content, bint is_forced)
 
     cdef bytes get_text(self)
 

@@ -16,9 +16,12 @@ from holdfast.core.pgwire import headers
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
 from holdfast.core.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
+from holdfast.proxy.net.limits import WITHHELD_BYTES_MAX
 from holdfast.proxy.protocol.commit_tracking import (
     OutgoingMessages,
     StatementKind,
+    build_autocommit_token,
+    build_extended_query,
     build_hidden_sync,
     build_token_call,
     build_token_messages,
@@ -26,6 +29,7 @@ from holdfast.proxy.protocol.commit_tracking import (
     encode_value,
 )
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
+from holdfast.proxy.protocol.response_queue import PendingResponse
 
 BATCH_BYTES_MAX: Final = 16 * 1024
 """For larger batches, the overhead of the general path is negligible."""
@@ -63,6 +67,8 @@ _READY_FOR_QUERY = m.READY_FOR_QUERY
 
 _HIDDEN: Final = 256
 """Added to the type of a request that the proxy has injected."""
+_CONVERTED: Final = 512
+"""Added to the type of the Describe for a simple query, whose client expects no NoData."""
 
 _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
     m.QUERY: {
@@ -82,6 +88,7 @@ _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
         m.COMMAND_COMPLETE: _COMPLETE_NEXT,
     },
     m.SYNC: {m.READY_FOR_QUERY: _READY},
+    _CONVERTED + m.DESCRIBE: {m.ROW_DESCRIPTION: _NEXT, m.NO_DATA: _DROP | _NEXT},
     _HIDDEN + m.CLOSE: {m.CLOSE_COMPLETE: _DROP | _NEXT},
     _HIDDEN + m.PARSE: {m.PARSE_COMPLETE: _DROP | _NEXT},
     _HIDDEN + m.BIND: {m.BIND_COMPLETE: _DROP | _NEXT},
@@ -120,8 +127,8 @@ _SELECT = b"SELECT"
 _EXECUTE_STATE = _STATES[m.EXECUTE]
 _COMMIT = StatementKind.COMMIT
 _SPACE = ord(" ")
-_NO_COMMIT_INITIALS = bytes(chr(byte).lower() in "abdfghijklmnopqrstuvwxyz" for byte in range(256))
-"""Letters with which no COMMIT or END begins."""
+_COMMIT_INITIALS = bytes(chr(byte).lower() not in "abdfghijklmnopqrstuvwxyz" for byte in range(256))
+_WRITE_INITIALS = bytes(chr(byte).lower() in "dimuw/-" for byte in range(256))
 
 
 def is_plain(text: bytes) -> bool:
@@ -141,6 +148,12 @@ def is_plain(text: bytes) -> bool:
 _is_plain_cached = lru_cache(maxsize=512)(is_plain)
 
 
+def _get_state(kind: int, response: PendingResponse) -> int:
+    if response.is_hidden:
+        return _STATES[_HIDDEN + kind] >> 8
+    return _STATES.get(_CONVERTED + kind, _STATES[kind]) >> 8
+
+
 class _Template:
     """Injected messages with one variable part, and the states in which their responses are scanned."""
 
@@ -150,7 +163,7 @@ class _Template:
         self._message_start = self._data.index(next(part for part in parts if placeholder in part))
         self._start = self._data.index(placeholder)
         self._end = self._start + len(placeholder)
-        self.states = bytes(_STATES[_HIDDEN + part[0]] >> 8 for part in parts)
+        self.states = bytes(_get_state(message[0], response) for message, response in messages if response is not None)
 
     def fill(self, value: bytes) -> bytes:
         return headers.replace_name(self._data, self._message_start, self._start, self._end, value)
@@ -161,6 +174,13 @@ _BLANK_VALUE: Final = encode_value(_BLANK)
 _TOKEN_CALLS = {count: _Template(build_token_call(_BLANK, count), _BLANK_VALUE) for count in (3, 4)}
 _TOKEN_BEFORE_QUERY = _Template([*build_token_messages(_BLANK), build_hidden_sync()], _BLANK_VALUE)
 _TOKEN_BEFORE_EXECUTE = _Template(build_token_messages(_BLANK), _BLANK_VALUE)
+_TOKENS_BEFORE_SYNC = {
+    is_forced: _Template(build_autocommit_token(_BLANK, is_forced=is_forced), _BLANK_VALUE)
+    for is_forced in (False, True)
+}
+_CONVERTED_QUERY = _Template(build_extended_query(_BLANK), _BLANK)
+_SYNC_MESSAGE = m.SYNC_MESSAGE
+_SYNC_STATES = bytes((_STATES[m.SYNC] >> 8,))
 
 
 class FastBatch:
@@ -175,6 +195,7 @@ class FastBatch:
         "_plain_sql",
         "_request_index",
         "_request_states",
+        "_withholds_result",
         "bind_end",
         "bind_start",
         "data",
@@ -230,6 +251,7 @@ class FastBatch:
         """The `IssuedToken` that was sent with the batch."""
         self.token_row = b""
         """As in `ResponseTracker`."""
+        self._withholds_result = False
 
     def try_begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
         """Start tracking `data` if it is exactly one supported batch. `texts` maps statement names to SQL."""
@@ -239,7 +261,7 @@ class FastBatch:
         kind, length = headers.read_header(data, 0)
         self.is_simple = kind == _QUERY
         if self.is_simple:
-            if length != size - 1 or not is_plain(data):
+            if length != size - 1 or data[size - 1] or not is_plain(data):
                 return False
             self._request_states = _SIMPLE
             self.parse_end = self.bind_end = 0
@@ -334,10 +356,20 @@ class FastBatch:
 
     def may_commit(self) -> bool:
         """Return False for most statements other than COMMIT, judging by their first letter."""
+        return self._begins_with(_COMMIT_INITIALS)
+
+    def may_write(self) -> bool:
+        """Return False for most batches that execute no INSERT, UPDATE, DELETE or MERGE, likewise."""
+        return self._begins_with(_WRITE_INITIALS) and self._executes()
+
+    def _begins_with(self, initials: bytes) -> bool:
         text, position = (self.data, _HEADER_BYTES) if self.is_simple else (self.sql, 0)
         while position < len(text) and text[position] <= _SPACE:
             position += 1
-        return position < len(text) and not _NO_COMMIT_INITIALS[text[position]]
+        return position < len(text) and initials[text[position]] != 0
+
+    def _executes(self) -> bool:
+        return self.is_simple or self._request_states[len(self._request_states) - 2] == _EXECUTE_STATE >> 8
 
     def needs_token(self, has_written: bool) -> bool:
         """Return whether the general path would add a commit token to the batch, which is in a transaction block."""
@@ -345,9 +377,7 @@ class FastBatch:
             return False
         if classify_statement(self.get_text()) is not _COMMIT:
             return False
-        if self.is_simple or has_written:
-            return True
-        return self._request_states[len(self._request_states) - 2] == _EXECUTE_STATE >> 8
+        return has_written or self._executes()
 
     def add_token(self, data: bytes, content: bytes, call_argument_count: int) -> bytes:
         """Return ``data``, the batch as the server receives it, with the messages that the general path would inject.
@@ -367,9 +397,23 @@ class FastBatch:
             position += 1 + headers.read_header(data, position)[1]
         return data[:position] + template.fill(value) + data[position:]
 
+    def add_autocommit_token(self, data: bytes, content: bytes, is_forced: bool) -> bytes:
+        """Do the work of `add_token` for a write outside a block."""
+        if self.is_simple:
+            data = _CONVERTED_QUERY.fill(self.get_text())
+            states = _CONVERTED_QUERY.states
+        else:
+            data = data[:-_HEADER_BYTES]
+            states = self._request_states[:-1]
+        template = _TOKENS_BEFORE_SYNC[is_forced]
+        self._request_states = states + template.states + _SYNC_STATES
+        self._withholds_result = True
+        return data + template.fill(encode_value(content)) + _SYNC_MESSAGE
+
     def reset(self) -> None:
         self.data = b""
         if self.token is not None:
+            self._withholds_result = False
             self.token = None
             self.token_row = b""
         self._forwarded = _NO_MESSAGES
@@ -421,6 +465,11 @@ class FastBatch:
                     index += 1
                     state = states[index] << 8
             position = end
+        if self._withholds_result:
+            if size > WITHHELD_BYTES_MAX:
+                return None
+            self._partial_message = data
+            return b""
         self._save_progress(data, position, non_row_count)
         self._request_index = index
         return out + data[begin:position]
@@ -478,7 +527,7 @@ class FastBatch:
             self._forwarded = [message]
 
     def export_progress(self) -> tuple[Iterator[tuple[int, int, int]], bytes, bytes]:
-        """Return the batch's frames, the forwarded part of the response, and the start of an incomplete message.
+        """Return the batch's frames, the forwarded part of the response, and the remainder that has arrived.
 
         The bodies of `_HEADER_ONLY` messages are omitted.
         """

@@ -63,7 +63,7 @@ class RequestTracker:
                 return None
             self.texts.pop(name, None)
             return PendingResponse(ResponseState.CLOSE, name=name)
-        return None
+        return PendingResponse(ResponseState.SYNC) if kind == m.SYNC else None
 
     def _expect_execution(
         self, state: ResponseState, sql: bytes | None, values: tuple[bytes | None, ...]

@@ -16,3 +16,4 @@ cdef class ResponseQueue:
     cdef public bint has_executed
     cdef public bint batch_failed
     cdef public bint is_status_outdated
+    cdef public bint withholds_result

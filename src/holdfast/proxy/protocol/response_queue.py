@@ -7,7 +7,7 @@ state of the oldest entry; an unlisted combination raises `ProtocolViolationErro
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import islice
@@ -167,6 +167,8 @@ class PendingResponse:
     - `token`: set on the response that reports the commit to the client.
     - `is_suppressed`: the completion message is dropped.
     - `is_converted_query`: the request is part of a simple query that was converted to the extended protocol.
+    - `successor`: the response to whose `deferred` the completion message is moved, instead of being forwarded.
+    - `deferred`: a message that is forwarded when this response begins, unless the batch has failed before.
     """
 
     __slots__ = (
@@ -174,6 +176,7 @@ class PendingResponse:
         "client_name",
         "completed_count",
         "created_name",
+        "deferred",
         "dropped_name",
         "is_converted_query",
         "is_hidden",
@@ -185,6 +188,7 @@ class PendingResponse:
         "shape_targets",
         "sql",
         "state",
+        "successor",
         "token",
         "used_name",
         "values",
@@ -223,6 +227,8 @@ class PendingResponse:
         self.is_indirect = False
         """True if `sql` uses EXECUTE on a statement from a Parse, which can be any command, even COMMIT."""
         self.is_suppressed = False
+        self.successor: PendingResponse | None = None
+        self.deferred = b""
         self.token: CommitToken | None = None
 
     @property
@@ -251,11 +257,11 @@ class ResponseQueue:
 
     __slots__ = (
         *("_copying", "_queue", "_ignored_syncs", "batch_failed", "has_executed", "in_batch", "is_status_outdated"),
-        *("control_tags", "is_skipping", "status", "writes"),
+        *("control_tags", "is_skipping", "status", "withholds_result", "writes"),
     )
 
-    def __init__(self, status: int = m.IDLE) -> None:
-        self._queue = _EMPTY_QUEUE
+    def __init__(self, status: int = m.IDLE, pending: Sequence[PendingResponse] = ()) -> None:
+        self._queue = deque(pending) if pending else _EMPTY_QUEUE
         self._copying = False
         self._ignored_syncs = 0
         self.status = status
@@ -275,6 +281,8 @@ class ResponseQueue:
         """The request, statement index and tag of each of `CONTROLS_BY_TAG` since the last ReadyForQuery."""
         self.writes = 0
         """The `commit_tracking.Writes` of the open transaction."""
+        self.withholds_result = False
+        """True if the first batch is a tracked write outside a block, whose result must wait for its commit."""
 
     @property
     def is_between_statements(self) -> bool:
@@ -332,6 +340,13 @@ class ResponseQueue:
 
     def list_last(self, count: int) -> list[PendingResponse]:
         return list(islice(reversed(self._queue), count))[::-1]
+
+    def withhold_result(self, sync: PendingResponse, writes: int) -> None:
+        """Make the response to the open batch wait for its commit by ``sync``. ``writes`` is what is known of it."""
+        self.withholds_result = True
+        self.writes = max(self.writes, writes)
+        if self._queue:  # a client may take the last completion for the commit
+            self._queue[-1].successor = sync
 
     def repeat(self, models: list[PendingResponse], count: int) -> None:
         """Record ``count`` more times the Bind, Describe or Execute messages for which ``models`` are pending."""
@@ -418,7 +433,7 @@ class ResponseQueue:
         if status == m.IDLE:
             self.writes = 0
         self.control_tags = None
-        self.has_executed = self.batch_failed = self.is_status_outdated = False
+        self.has_executed = self.batch_failed = self.is_status_outdated = self.withholds_result = False
 
     def _drop_stray_copy_ends(self) -> None:
         while self._queue and self._queue[0].state is ResponseState.COPY_END:

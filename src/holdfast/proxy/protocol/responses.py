@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import Final
 
 from holdfast.core.model.errors import ProtocolViolationError
@@ -11,7 +12,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
 from holdfast.core.pgwire.parameters import ServerParameters, intern_parameters
 from holdfast.core.sql.syntax import SYNTAX_PARAMETERS
-from holdfast.proxy.net.limits import PROCESS_ID_BASE, TURN_MESSAGES_MIN, TURN_S
+from holdfast.proxy.net.limits import PROCESS_ID_BASE, TURN_MESSAGES_MIN, TURN_S, WITHHELD_BYTES_MAX
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.long_messages import LONG_MESSAGE_BYTES, LongMessages
 from holdfast.proxy.protocol.requests import RequestTracker
@@ -30,6 +31,10 @@ from holdfast.proxy.protocol.statement_descriptions import (
 STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
 _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))
 _RESULTS: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.FUNCTION_RESULT))
+_SUCCESSES: Final = _RESULTS | {
+    *(m.PARSE_COMPLETE, m.BIND_COMPLETE, m.CLOSE_COMPLETE, m.PARAMETER_DESCRIPTION, m.ROW_DESCRIPTION, m.NO_DATA),
+    m.DATA_ROW,
+}
 _COMMIT_RESPONSES: Final = (m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.IDLE))
 _SENDER_PID_END: Final = HEADER_BYTES + 4
 _QUOTED_CHARACTERS_MAX: Final = 2000
@@ -186,13 +191,15 @@ class ResponseTracker:
         """
         if self.long_reports is not None:
             data = self.long_reports.feed(data)
-        buffer, frames = self._decoder.feed(data)
-        until_s = clock() + TURN_S
         queue = self.queue
         names = self._names
         self.became_idle = False
         self.completed_count = 0
         self.error = b""
+        if queue.withholds_result and self._try_withhold(data):
+            return b""
+        buffer, frames = self._decoder.feed(data)
+        until_s = clock() + TURN_S
         out = b""  # output that precedes a removed or replaced message
         begin = 0
         end = 0
@@ -205,11 +212,16 @@ class ResponseTracker:
                 continue
             if kind in _INSPECTED and self._inspect_message(kind, buffer[start + 5 : end]):
                 return out + buffer[begin:start]
+            head = queue.head
+            # The response to a simple query has notices and errors before the description and the command tag.
+            if head is not None and head.deferred and not (head.is_converted_query and kind in (m.NOTICE, m.ERROR)):
+                out += buffer[begin:start] + (b"" if queue.batch_failed else head.deferred)
+                begin = start
+                head.deferred = b""
             if kind == m.NOTIFICATION:
                 out += buffer[begin:start] + self._translate_notification(buffer[start:end])
                 begin = end
                 continue
-            head = queue.head
             if kind == m.NOTICE and head is not None and head.is_token_statement:  # from debug_print_plan, for example
                 out += buffer[begin:start]
                 begin = end
@@ -243,17 +255,60 @@ class ResponseTracker:
                     if head.is_hidden or head.is_suppressed or (kind == m.NO_DATA and head.is_converted_query):
                         out += buffer[begin:start]
                         begin = end
+                    elif head.successor is not None:
+                        head.successor.deferred = buffer[start:end]
+                        out += buffer[begin:start]
+                        begin = end
         if self._decoder.incomplete_size_bytes > LONG_MESSAGE_BYTES and self._decoder.next_kind in _INSPECTED:
             self.long_reports = self.long_reports or LongMessages(is_request=False)
             self.long_reports.take_over(self._decoder)
         return out + buffer[begin:end] if out else buffer[begin:end]
+
+    def _try_withhold(self, data: bytes) -> bool:
+        """Leave ``data`` untracked in the decoder, if it only continues a result whose commit is still to come.
+
+        After a loss, the statement can then be sent again, because the client has seen nothing of it.
+        """
+        if self._decoder.buffered_bytes + len(data) > WITHHELD_BYTES_MAX:
+            self.queue.withholds_result = False
+            return False
+        buffer, frames = self._decoder.peek(data)
+        is_executed = False
+        for kind, start, end in frames:
+            is_executed |= kind in _RESULTS
+            if is_executed and kind in (m.NOTICE, m.ERROR) and self._inspect_message(kind, buffer[start + 5 : end]):
+                break
+            if kind not in _SUCCESSES and not (is_executed and kind == m.NOTICE):
+                return False
+        self._decoder.append(data)
+        return True
+
+    def peek_result(self, unconfirmed: bytes) -> bytes:
+        """Return the withheld result of a write outside a block. ``unconfirmed`` is data that `feed` has not seen."""
+        if not self.queue.withholds_result:
+            return b""
+        buffer, frames = self._decoder.peek(unconfirmed)
+        frames = list(takewhile(lambda frame: frame[0] not in (m.ERROR, m.READY_FOR_QUERY), frames))
+        return b"".join(buffer[start:end] for kind, start, end in frames if kind in _SUCCESSES)
+
+    def release_result(
+        self, result: bytes, pending: Sequence[PendingResponse]
+    ) -> tuple[bytes, tuple[PendingResponse, ...]]:
+        """Track the `peek_result` of a lost connection. Return the output, and what remains of ``pending``."""
+        status = self.queue.status
+        self.queue = ResponseQueue(m.IDLE, pending)
+        output = self.feed(result)
+        remaining = tuple(self.queue.pending())
+        self.token_row = None
+        self.reset(status)
+        return output, remaining
 
     def _on_ready(self, head: PendingResponse | None, status: int) -> None:
         queue = self.queue
         self.has_failed = failed = queue.batch_failed
         queue.on_ready(status)
         self._state.on_ready(queue.status, failed)
-        if head is not None and head.is_simple:
+        if head is not None and (head.is_simple or head.is_converted_query):
             self._state.remove_prepared(b"")  # a simple query drops the unnamed statement
         self._requests.on_ready(self._state, failed, queue.is_between_statements)
         self.became_idle = queue.is_idle

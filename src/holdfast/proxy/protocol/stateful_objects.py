@@ -46,6 +46,8 @@ TOO_LARGE_MARK: Final = b"holdfast_too_large"
 LOCKED_MARK: Final = b"holdfast_locked"
 """Parts of a source text that stand for code that was not read. Such an object is assumed to have every effect."""
 
+PROTOCOL_OBSERVER: Final = re.compile("|".join((*list_functions(Trait.SHOWS_PROTOCOL), "pg_stat_activity")).encode())
+_TOKEN_SENSITIVE_MARKS: Final = (b"holdfast_remote", b"holdfast_deferred", b"unlogged")
 _NOTIFY: Final = re.compile(rb"\b(?:pg_)?notify\b")
 _LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
 _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)).lower()
@@ -95,7 +97,9 @@ _UNICODE_NAME: Final = re.compile(rb'[uU]&"')
 _DEFINITIONS: Final = frozenset(("create", "alter", "drop", "grant", "revoke", "comment"))
 _OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]+")
 _QUOTED_NAME: Final = re.compile(rb'"([ !#-~]{1,63})"')
-_NOTABLE_WORDS: Final = frozenset((b"currval", b"lastval", b"unlogged", b"server", b"extension", b"set_config"))
+_NOTABLE_WORDS: Final = frozenset(
+    b"currval lastval unlogged server extension set_config statement_timestamp trigger".split()
+)
 _SETS: Final = re.compile(rb"""['$]\s*+(?:set|reset|listen|prepare)\s""")  # the first command of an SQL function
 _Item = TypeVar("_Item")
 _LITERAL_BYTES_MAX: Final = 16 * 1024
@@ -288,7 +292,10 @@ class Hazards:
         untracked: Hazards | None = None,
         sequence_readers: Hazards | None = None,
         sequence_error_handlers: Hazards | None = None,
+        token_sensitive: Hazards | None = None,
     ) -> None:
+        self.token_sensitive = token_sensitive
+        """The objects for which a commit token could change a write outside a block; None if there are none."""
         self.sequence_error_handlers = sequence_error_handlers
         """Those of `sequence_readers` that may catch the error for an undefined value; None if there are none."""
         self.sequence_readers = sequence_readers
@@ -337,7 +344,9 @@ class Hazards:
 
     def may_grow_with(self, ddl: bytes) -> bool:
         """Return whether DDL may add an object, because it names a known one or contains code with such an effect."""
-        if any(each.is_named_in(b"alter " + ddl) for each in (self, self.untracked) if each is not None):
+        if any(
+            each.is_named_in(b"alter " + ddl) for each in filter(None, (self, self.untracked, self.token_sensitive))
+        ):
             return True
         words = set(split_words(ddl))
         if _RISKY_WORDS.isdisjoint(words) and _NOTABLE_WORDS.isdisjoint(words):
@@ -361,6 +370,7 @@ class _Effect(Enum):
     PRIMARY_ONLY = auto()
     UNTRACKED = auto()
     READS_SEQUENCES = auto()
+    TOKEN_SENSITIVE = auto()
 
 
 _EVERY_EFFECT: Final = {
@@ -369,6 +379,7 @@ _EVERY_EFFECT: Final = {
     _Effect.PRIMARY_ONLY: StateChangeRisk(PrimaryNeed.REQUIRED),
     _Effect.UNTRACKED: WRITES_REMOTELY,
     _Effect.READS_SEQUENCES: StateChangeRisk.POSSIBLE,
+    _Effect.TOKEN_SENSITIVE: StateChangeRisk.POSSIBLE,
 }
 
 
@@ -401,6 +412,8 @@ class Definition:
             ratings[_Effect.UNTRACKED] = WRITES_REMOTELY
         elif _NOTIFY.search(body):
             ratings[_Effect.UNTRACKED] = NOTIFIES
+        if body in _TOKEN_SENSITIVE_MARKS or PROTOCOL_OBSERVER.search(body):
+            ratings[_Effect.TOKEN_SENSITIVE] = StateChangeRisk.POSSIBLE
         if scan_settings(body) & HIDES_WARNINGS:
             ratings[_Effect.HIDES_WARNINGS] = StateChangeRisk.POSSIBLE
             ratings[_Effect.STATE] = max(ratings[_Effect.STATE], StateChangeRisk.POSSIBLE)
@@ -502,6 +515,7 @@ class HazardsBuilder:
         needs = yield from self._propagate(_Effect.PRIMARY_ONLY)
         untracked = yield from self._propagate(_Effect.UNTRACKED)
         readers = yield from self._propagate(_Effect.READS_SEQUENCES)
+        sensitive = yield from self._propagate(_Effect.TOKEN_SENSITIVE)
         handlers = yield from self._add_dependents(
             [(each.key, readers[each.key]) for each in self._with_handler if each.key in readers]
         )
@@ -509,7 +523,7 @@ class HazardsBuilder:
         omitted = SERVER_IDENTITY_KEYS | {key for key in needs if key.endswith(b"=") and not key.startswith(b" ")}
         needs = {key: need for key, need in needs.items() if key not in omitted}
         subsets = []
-        for subset in (suppressors, needs, untracked, readers, handlers):
+        for subset in (suppressors, needs, untracked, readers, handlers, sensitive):
             subsets.append(Hazards(subset) if subset else None)
             if len(subset) > STEP_SIZE:
                 yield

@@ -1,12 +1,12 @@
 """Commit tracking in a session: a token written to the WAL resolves an in-doubt commit after a server is lost.
 
-Only the COMMIT of a block is tracked. See docs/client/outcomes.md.
+The COMMIT of a block is tracked, and a batch of writes outside a block. See docs/client/outcomes.md.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.core.model.lsn import Lsn
@@ -18,11 +18,15 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
     OutgoingMessages,
     StatementKind,
+    TokenForm,
     Writes,
+    build_autocommit_token,
+    build_extended_query,
     build_hidden_sync,
     build_token_call,
     build_token_messages,
     classify_statement,
+    find_commit_token,
     writes_at_commit,
 )
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
@@ -44,6 +48,8 @@ class _ExecutedBatch:
     """A token that was written before the batch. It is valid only for the batch's first statement."""
     commit: PendingResponse | None = None
     """The COMMIT that has a token, if any."""
+    forms: set[TokenForm] = field(default_factory=set)
+    """The tokens that the statements need if they turn out to run outside a block."""
 
 
 class CommitTracking:
@@ -73,14 +79,48 @@ class CommitTracking:
         server = self._links.server
         if server is None or not server.backend_state.token_argument_count or self._exchange.state.pins:
             batch.has_transaction_end = True
+            batch.forms.add(TokenForm.NONE)
             return b""
         self._sent_token = token
+        if response is not None and kind in (m.QUERY, m.SYNC) and self._exchange.queue.status == m.IDLE:
+            is_malformed = kind == m.QUERY and not buffer.startswith(m.query(response.sql or b""), start)
+            return b"" if is_malformed else self._track_autocommit(server, response, batch, is_query=kind == m.QUERY)
         if response is not None and kind == m.EXECUTE:
             return self._track_execute(server, response)
         if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and self._exchange.queue.is_between_statements:
             sql = self._exchange.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
             return self._track_start(server, kind, response, sql or b"")
         return b""
+
+    def _track_autocommit(
+        self, server: ServerConnection, response: PendingResponse, batch: _ExecutedBatch, *, is_query: bool
+    ) -> bytes:
+        """Handle the Query or Sync that ends a batch outside a block. A Query is replaced by a Sync."""
+        queue = self._exchange.queue
+        text = response.sql or b""
+        forms = batch.forms
+        if is_query:
+            long_requests = self._exchange.state.long_requests
+            is_stand_in = long_requests is not None and long_requests.has_stand_in(m.query(text))
+            if is_stand_in or not queue.is_between_statements:
+                return b""
+            forms = {self._choose_form(text, is_query=True)}
+        if not (forms and all(forms) and self._is_first_batch()):
+            return b""
+        messages = b""
+        if is_query:
+            messages = self._inject(build_extended_query(text))
+            response.state = ResponseState.SYNC
+            response.is_converted_query = True
+        is_forced = TokenForm.FORCED in forms
+        queue.withhold_result(response, Writes.CERTAIN if is_forced else Writes.NONE)
+        response.token, content = self._create_token(server)
+        return messages + self._inject(build_autocommit_token(content, is_forced=is_forced))
+
+    def _choose_form(self, text: bytes, *, is_query: bool) -> TokenForm:
+        if self._sent_token is not None:  # the catalog may have changed since the fast path chose the form
+            return TokenForm.CONDITIONAL
+        return self._links.current.catalog.choose_token_form(text, is_query)
 
     def _track_start(self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes) -> bytes:
         """Handle the first message of a batch."""
@@ -108,6 +148,7 @@ class CommitTracking:
         statement_kind = classify_statement(response.sql or b"")
         is_first = batch.last is None
         batch.last = response
+        batch.forms.add(self._choose_form(response.sql or b"", is_query=False))
         batch.writes_at_commit |= writes_at_commit(response.sql or b"")
         if batch.commit is not None:  # two transactions in one batch: one token cannot resolve both
             batch.commit.token = None
@@ -172,7 +213,8 @@ def may_have_untracked_effects(exchange: Exchange, links: ServerLinks) -> bool:
     """
     queue = exchange.queue
     ratings = _rate_untracked(links)
-    may_lack_xid = queue.status != m.IDLE and queue.writes != Writes.CERTAIN
+    is_tracked = queue.status != m.IDLE or find_commit_token(queue.pending()) is not None
+    may_lack_xid = is_tracked and queue.writes != Writes.CERTAIN
     return WRITES_REMOTELY in ratings or (may_lack_xid and NOTIFIES in ratings)
 
 
@@ -194,7 +236,7 @@ def apply_synthesized(exchange: Exchange, pending: Iterable[PendingResponse]) ->
     for response in pending:
         if response.state is ResponseState.PARSE and not response.is_hidden:
             exchange.requests.on_complete(exchange.state, m.PARSE_COMPLETE, response, b"", 0, 0)
-        elif response.is_simple:
+        elif response.is_simple or response.is_converted_query:
             exchange.state.remove_prepared(b"")
 
 

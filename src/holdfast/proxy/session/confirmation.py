@@ -127,10 +127,8 @@ def describe_interrupted_commit(
         return None
     # A COMMIT whose command tag has been forwarded counts as acknowledged.
     tokens = [r.token.text for r in exchange.queue.pending() if r.token is not None and not r.completed_count]
-    now_ms = round(time.time() * 1000)
-    sent_ms = now_ms - round((time.monotonic() - exchange.sent_s) * 1000)
     database = server.database if loss.token is None else None
-    return InterruptedCommit(server.target.epoch, tokens, database, sent_ms, now_ms)
+    return InterruptedCommit(server.target.epoch, tokens, database, round(time.time() * 1000))
 
 
 def record_abandoned_commit(exchange: Exchange, links: ServerLinks) -> None:

@@ -99,8 +99,14 @@ cdef class FastPath(QueuedSession):
     @cython.locals(server=ServerConnectionBase)
     cdef ServerConnectionBase _acquire_server_fast(self, PoolHandle pool_handle, double now_s)
 
-    @cython.locals(batch=FastBatch, argument_count=int, has_written=bint, content=bytes)
+    @cython.locals(batch=FastBatch, argument_count=int, has_written=bint)
     cdef bytes _add_token(self, ServerConnectionBase server, bytes data)
+
+    @cython.locals(batch=FastBatch, is_forced=bint)
+    cdef bytes _add_autocommit_token(self, ServerConnectionBase server, bytes data)
+
+    @cython.locals(batch=FastBatch)
+    cdef bytes _issue_token(self, ServerConnectionBase server)
 
     cpdef bytes build_token_content(self, bytes token)
 

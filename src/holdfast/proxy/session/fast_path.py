@@ -24,7 +24,7 @@ from holdfast.proxy.net.reactor import Socket, discard_data
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import PoolWaiter, QueuedSession
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler
-from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
+from holdfast.proxy.protocol.commit_tracking import TokenForm, Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
 from holdfast.proxy.protocol.response_queue import PendingResponse
@@ -455,6 +455,8 @@ class FastPath(QueuedSession):
         self._throttle.begin(self._permits.usage, self._statement_hash, is_idle, now_s * 1000)
         if not is_idle and self._commit_tracker.is_enabled and self._exchange.replies.queue.writes != _NO_WRITES:
             data = self._add_token(server, data)
+        elif is_idle and self._commit_tracker.is_enabled and batch.may_write():
+            data = self._add_autocommit_token(server, data)
         if self._exchange.record is not None:
             self._exchange.record_for_replay(batch.data)
         batch.has_uncommitted_effects = not is_idle and self._exchange.state.has_uncommitted
@@ -503,10 +505,26 @@ class FastPath(QueuedSession):
         has_written = self._exchange.replies.queue.writes == _CERTAIN_WRITES
         if not (argument_count and batch.needs_token(has_written)):
             return data
+        return batch.add_token(data, self._issue_token(server), argument_count if has_written else 0)
+
+    def _add_autocommit_token(self, server: ServerConnection, data: bytes) -> bytes:
+        """Do the work of `_add_token` outside a block."""
+        batch = self._exchange.fast_batch
+        form = self._links.current.catalog.choose_token_form(batch.get_text(), batch.is_simple)
+        if not (form and server.backend_state.token_argument_count):
+            return data
+        is_forced = form is TokenForm.FORCED
+        if is_forced:
+            response_queue = self._exchange.replies.queue
+            response_queue.writes = _CERTAIN_WRITES
+        return batch.add_autocommit_token(data, self._issue_token(server), is_forced)
+
+    def _issue_token(self, server: ServerConnection) -> bytes:
+        """Give the fast batch a token, and return the content of its WAL message."""
         prefix = server.token_prefix
+        batch = self._exchange.fast_batch
         batch.token = self._commit_tracker.issue_token(prefix, server.target.epoch, server.process_id, server.checked_s)
-        content = self.build_token_content(batch.token[0])
-        return batch.add_token(data, content, argument_count if has_written else 0)
+        return self.build_token_content(batch.token[0])
 
     def build_token_content(self, token: bytes) -> bytes:
         """Return the `TokenMessage` of a token in this session."""

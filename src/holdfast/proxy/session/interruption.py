@@ -64,6 +64,8 @@ class Interruption:
     """True if the transaction may have changed session state that only the server could have reported."""
     lost_at_s: float
     """Unix time."""
+    result: bytes = b""
+    """The server's response to a write outside a block, as far as it has arrived. The client has seen none of it."""
     running: RunningWork | None = None
     report_wait_s: float = 0
     """The time for which the retry of a read waits for a crash report."""
@@ -131,9 +133,11 @@ def describe_loss(
     loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)
     is_abort_final = not may_have_untracked_effects(exchange, links)
     is_terminated = server_error is not None and server_error.sqlstate == ADMIN_SHUTDOWN
+    result = exchange.replies.peek_result(delivery.peek(Withholding.UNCONFIRMED))
+    is_rolled_back = is_terminated and is_abort_final and not result and is_rolled_back_by_termination(queue)
     if exchange.attempt.is_read_only and loss.responses:
         loss = replace(loss, is_outcome_unknown=True)  # that of the first attempt
-    elif routed is not None or (is_terminated and is_abort_final and is_rolled_back_by_termination(queue)):
+    elif routed is not None or is_rolled_back:
         loss = replace(loss, is_outcome_unknown=False, token=None)
     interruption = Interruption(
         server,
@@ -149,6 +153,7 @@ def describe_loss(
         is_abort_final=is_abort_final,
         may_have_state=bool(links.current.activity.summarize().rate(links.current.catalog.hazards)),
         lost_at_s=time.time(),
+        result=result,
         commit=describe_interrupted_commit(exchange, server, loss),
         shows_no_write=queue.status == m.IN_TRANSACTION and queue.writes == Writes.NONE and not commit_unconfirmed,
     )

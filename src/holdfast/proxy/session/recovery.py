@@ -339,9 +339,10 @@ class LossRecovery:
 
     def _apply_commit(self) -> bytes | None:
         """Record the commit, and return the response that the server would have sent, if that is known."""
-        pending = self._interruption.pending
+        output, pending = self._exchange.replies.release_result(self._interruption.result, self._interruption.pending)
         response = build_committed_response(pending)
         if response is not None:
+            response = output + response
             apply_synthesized(self._exchange, pending)
             self._links.endpoint.replays.confirmed_commits += 1
         self._exchange.state.on_ready(m.IDLE, failed=False)

@@ -43,7 +43,13 @@ from holdfast.proxy.errors import (
     build_standby_state_error,
     make_fatal,
 )
-from holdfast.proxy.net.limits import HELD_BYTES_MAX, PENDING_RESPONSES_MAX, TURN_MESSAGES_MIN, TURN_S
+from holdfast.proxy.net.limits import (
+    HELD_BYTES_MAX,
+    PENDING_RESPONSES_MAX,
+    TURN_MESSAGES_MIN,
+    TURN_S,
+    WITHHELD_BYTES_MAX,
+)
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import (
@@ -116,8 +122,6 @@ FINAL_ERROR_DELAY_S = 1.0
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
-_WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
-"""A larger response from a standby is streamed, after which the primary can no longer answer instead."""
 _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
 _PREPARING_STATES: Final = frozenset((ResponseState.PARSE, ResponseState.DESCRIBE, ResponseState.CLOSE))
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
@@ -1023,6 +1027,8 @@ class Session:
             )
         else:
             message = self.sequences.translate(request)
+        if response is not None and response.is_converted_query:
+            message = m.SYNC_MESSAGE
         queue.on_sent(kind, response)
         if response is not None and kind in (m.PARSE, m.DESCRIBE):
             after = self._preflight.record_shape(response, request.buffer, request.end)
@@ -1359,7 +1365,7 @@ class Session:
         if not read.is_withheld:
             return output
         self.delivery.withhold(Withholding.ROUTED_READ, output)
-        if not replies.completed_count and len(self.delivery.peek(Withholding.ROUTED_READ)) <= _WITHHELD_READ_BYTES_MAX:
+        if not replies.completed_count and len(self.delivery.peek(Withholding.ROUTED_READ)) <= WITHHELD_BYTES_MAX:
             return b""
         has_error = read.sqlstate not in ("", _CANCEL_ERROR.sqlstate)
         has_failed = has_error or read.has_changed_parameters(replies.reported_parameters)

@@ -179,7 +179,7 @@ def test_token_messages_are_hidden_from_client() -> None:
 
 def test_converted_simple_query_shows_only_rows_and_tag() -> None:
     messages = build_extended_query(b"insert into t values (1)")
-    assert [message[:1] for message, _ in messages] == [b"C", b"C", b"P", b"B", b"D", b"E", b"C"]
+    assert [message[:1] for message, _ in messages] == [b"P", b"B", b"C", b"D", b"E"]
     visible = [response for _, response in messages if response is not None and not response.is_hidden]
     assert [response.state for response in visible] == [ResponseState.DESCRIBE, ResponseState.EXECUTE]
 

@@ -70,7 +70,7 @@ class _Workload:
 
 _WORKLOADS: Final = (
     _Workload("uncontended", Replay.SUCCEEDS, f"({_COUNTER})", "received + 1", clients=3),
-    _Workload("autocommit", Replay.EITHER, _CLOCK, None),  # untracked: it succeeds only if it was held
+    _Workload("autocommit", Replay.SUCCEEDS, _CLOCK, None),  # its client has seen no value
     _Workload("clock", Replay.FAILS, _CLOCK),
     # These values usually differ in a replay, but may be the same.
     _Workload("serial", Replay.EITHER, "DEFAULT"),

@@ -32,7 +32,6 @@ from tests.unit.accounting.test_loss_proof import (
     serving,
 )
 
-COMMITTED_MS = 600_000
 UNTRACKED = replace(CLIENT_WRITE, committed_at="1970-01-01 00:10:00.0 UTC")
 TOKEN = "ab-1-77"
 TRACKED = replace(UNTRACKED, client=ClientIdentity("shop", "app"), commit_token=TOKEN)
@@ -50,9 +49,9 @@ def record(response: ClientResponse, *commits: InterruptedCommit) -> list[Event]
     return events
 
 
-def autocommit(offset_ms: int, database: str = "app", epoch: int = 1) -> Event:
-    sent_ms = COMMITTED_MS + offset_ms
-    (event,) = record(ClientResponse.OUTCOME_UNKNOWN, InterruptedCommit(epoch, (), database, sent_ms, sent_ms + 100))
+def interrupted(database: str = "app", epoch: int = 1) -> Event:
+    """Return the record of an interrupted commit that has no token."""
+    (event,) = record(ClientResponse.OUTCOME_UNKNOWN, InterruptedCommit(epoch, (), database, 0))
     return event
 
 
@@ -66,13 +65,11 @@ def classify(events: list[Event], *lost: LostTransaction) -> list[str]:
         (FAILOVER, UNTRACKED, "possibly_committed"),
         ([*FAILOVER, LOST_PROXY], UNTRACKED, "awaited_quorum"),
         ([*ASYNC_FAILOVER, LOST_PROXY], UNTRACKED, "possibly_committed"),
-        ([*FAILOVER, autocommit(5000)], UNTRACKED, "possibly_interrupted"),
-        ([*FAILOVER, autocommit(0, database="other")], UNTRACKED, "possibly_committed"),
-        ([*FAILOVER, autocommit(0, epoch=2)], UNTRACKED, "possibly_committed"),
-        ([*FAILOVER, autocommit(-300_000)], UNTRACKED, "possibly_committed"),
-        ([*ASYNC_FAILOVER, autocommit(500)], UNTRACKED, "possibly_interrupted"),
-        ([*ASYNC_FAILOVER, autocommit(5000)], UNTRACKED, "possibly_committed"),
-        ([*ASYNC_FAILOVER, autocommit(0), LOST_PROXY], TRACKED, "possibly_committed"),
+        ([*FAILOVER, interrupted()], UNTRACKED, "not_recorded"),
+        ([*FAILOVER, interrupted(database="other")], UNTRACKED, "possibly_committed"),
+        ([*FAILOVER, interrupted(epoch=2)], UNTRACKED, "possibly_committed"),
+        ([*ASYNC_FAILOVER, interrupted()], UNTRACKED, "not_recorded"),
+        ([*ASYNC_FAILOVER, interrupted(), LOST_PROXY], TRACKED, "possibly_committed"),
         (FAILOVER, TRACKED, "awaited_quorum"),
         ([*FAILOVER, UNLOGGED], TRACKED, "awaited_quorum"),
         ([*FAILOVER, NO_TRIGGER], TRACKED, "awaited_quorum"),
@@ -84,7 +81,7 @@ def classify(events: list[Event], *lost: LostTransaction) -> list[str]:
         ([], UNTRACKED, "not_recorded"),
         ([*ASYNC_FAILOVER[1:], UNLOGGED], TRACKED, "not_recorded"),
         (ASYNC_FAILOVER, replace(TRACKED, commit_token=None), "not_recorded"),
-        ([*FAILOVER, replace(autocommit(0), detail={"commit_epoch": 1, "tokens": 1})], UNTRACKED, "not_recorded"),
+        ([*FAILOVER, replace(interrupted(), detail={"commit_epoch": 1, "tokens": 1})], UNTRACKED, "not_recorded"),
     ],
 )
 def test_commit_without_own_record(events: list[Event], lost: LostTransaction, expected: str) -> None:
@@ -101,7 +98,7 @@ def test_only_last_commit_of_each_backend_is_in_doubt_after_loss_of_region() -> 
 def test_recorded_responses_prove_that_nothing_acknowledged_was_lost() -> None:
     tokens = [f"ab-{n}-{n}" for n in range(2500)]
     lost = [replace(TRACKED, xid=n, commit_token=token) for n, token in enumerate(tokens)]
-    commits = [InterruptedCommit(1, [token], None, 0, 0) for token in tokens]
+    commits = [InterruptedCommit(1, [token], None, 0) for token in tokens]
     events = [*FAILOVER, *record(ClientResponse.ROLLED_BACK, *commits[1:])]
     assert not assess_losses(events, classify_responses([report(*lost)], events), [], 2).nothing_lost
     events += record(ClientResponse.REPLAYED, commits[0])
@@ -176,7 +173,7 @@ def test_old_event_of_another_partition_does_not_show_that_nothing_was_trimmed()
 
 def test_later_record_cannot_restore_a_replayed_commit() -> None:
     assert TRACKED.commit_token is not None
-    commit = InterruptedCommit(1, [TRACKED.commit_token], None, *[0] * 2)
+    commit = InterruptedCommit(1, [TRACKED.commit_token], None, 0)
     events = [*record(ClientResponse.REPLAYED, commit), *record(ClientResponse.POSSIBLY_COMMITTED, commit)]
     assert classify([*ASYNC_FAILOVER, *events], TRACKED) == ["replayed"]
 
