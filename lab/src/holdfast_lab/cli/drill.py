@@ -41,6 +41,7 @@ APPLICATIONS_DRILL = "applications"
 ISOLATION_DRILL = "isolation"
 MIGRATION_DRILL = "online-migration"
 HOSTILE_DRILL = "hostile-tenant"
+SIDECAR_DRILLS = ("unnoticed-host-loss", "many-sidecars")
 PEAK_HOUR_DRILL = "peak-hour"
 HISTORY_FILE = "history.jsonl"
 
@@ -75,6 +76,8 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast_lab.drill.response.disk_filling import DISK_FILLING
     from holdfast_lab.drill.response.lag_rising import LAG_RISING
+    from holdfast_lab.drill.sidecars.churn import MANY_SIDECARS
+    from holdfast_lab.drill.sidecars.host_loss import UNNOTICED_HOST_LOSS
     from holdfast_lab.drill.soak.isolation import ISOLATION
     from holdfast_lab.drill.soak.scenario import SOAK_DRILLS
     from holdfast_lab.drill.starvation.saturated_primary import SATURATED_PRIMARY
@@ -88,6 +91,8 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         ONLINE_MIGRATION,
         TRANSACTION_REPLAY,
         APPLICATIONS,
+        UNNOTICED_HOST_LOSS,
+        MANY_SIDECARS,
         ISOLATION,
         DISK_FILLING,
         LAG_RISING,
@@ -201,6 +206,12 @@ def list_drills(as_json: bool) -> None:
     help="Number of switchovers in applications.  [default: 10]",
 )
 @click.option(
+    "--rounds",
+    type=click.IntRange(1, 100),
+    default=None,
+    help="Repetitions of each fault in unnoticed-host-loss and many-sidecars.  [default: 5 and 3]",
+)
+@click.option(
     "--rows",
     type=click.IntRange(100_000, 1_000_000_000),
     default=None,
@@ -241,6 +252,7 @@ def run_drill(
     no_control: bool,
     crashes: int | None,
     switchovers: int | None,
+    rounds: int | None,
     rows: int | None,
     minutes: int | None,
     faults: str | None,
@@ -260,6 +272,8 @@ def run_drill(
         raise click.UsageError(f"--crashes is for {REPLAY_DRILL}, {APPLICATIONS_DRILL} and {ISOLATION_DRILL}.")
     if switchovers is not None and name != APPLICATIONS_DRILL:
         raise click.UsageError(f"--switchovers is for {APPLICATIONS_DRILL}.")
+    if rounds is not None and name not in SIDECAR_DRILLS:
+        raise click.UsageError(f"--rounds is for {' and '.join(SIDECAR_DRILLS)}.")
     if rows is not None and name != MIGRATION_DRILL:
         raise click.UsageError(f"--rows is for {MIGRATION_DRILL}.")
     if minutes is not None and not name.startswith("soak"):
@@ -280,7 +294,18 @@ def run_drill(
         selected = _find_standalone(name)
         ctx.exit(
             run_standalone(
-                selected, drill_args, repository, crashes, trial, rows, minutes, faults, switchovers, without, pool_mode
+                selected,
+                drill_args,
+                repository,
+                crashes,
+                trial,
+                rows,
+                minutes,
+                faults,
+                switchovers,
+                without,
+                pool_mode,
+                rounds,
             )
         )
     if not on_loopback and directory is None:

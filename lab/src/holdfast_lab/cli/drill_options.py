@@ -104,6 +104,7 @@ def run_standalone(
     switchovers: int | None = None,
     without: str | None = None,
     pool_mode: PoolMode | None = None,
+    rounds: int | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -128,6 +129,7 @@ def run_standalone(
         switchovers,
         without,
         pool_mode,
+        rounds,
     )
     result = run_async(drill.execute(options))
     for target in result.targets:

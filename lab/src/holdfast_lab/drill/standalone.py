@@ -13,7 +13,7 @@ from holdfast_lab.drill.results.measurement import Measurement
 
 @dataclass(frozen=True, slots=True)
 class StandaloneOptions:
-    """The options of a run. Each of the last nine applies to some drills only."""
+    """The options of a run. Each of the last ten applies to some drills only."""
 
     report: Callable[[str], None]
     """Prints a line of progress."""
@@ -28,6 +28,7 @@ class StandaloneOptions:
     switchovers: int | None = None
     without: str | None = None
     pool_mode: PoolMode | None = None
+    rounds: int | None = None
 
 
 class StandaloneResult(Protocol):

@@ -26,7 +26,7 @@ from holdfast.postgres.session import ClosableConnection
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.replay.checks import Attempt, Replay, parse_pgbench_run
 
-_PGBENCH_MODES: Final = ("simple", "extended", "prepared")
+PGBENCH_MODES: Final = ("simple", "extended", "prepared")
 _PGBENCH_CLIENTS: Final = 3
 """Clients in each mode. Each is a process of its own, because pgbench does not replace an aborted client."""
 _PGBENCH_SCALE: Final = 2
@@ -77,7 +77,7 @@ _WORKLOADS: Final = (
     _Workload("contended", Replay.EITHER, f"({_COUNTER} FOR UPDATE)", "received + 1", shared_counter="shared"),
 )
 EXPECTED_BY_KIND: Final = {
-    **{f"pgbench-{mode}": Replay.SUCCEEDS for mode in _PGBENCH_MODES},
+    **{f"pgbench-{mode}": Replay.SUCCEEDS for mode in PGBENCH_MODES},
     **{f"{driver}-{workload.name}": workload.replay for driver in _DRIVERS for workload in _WORKLOADS},
 }
 
@@ -128,7 +128,7 @@ class Clients:
     def list_runs(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines that run the clients. They raise `FaultInjectionError` if a program fails."""
         return [
-            *(self._run_pgbench(mode) for mode in _PGBENCH_MODES for _ in range(_PGBENCH_CLIENTS)),
+            *(self._run_pgbench(mode) for mode in PGBENCH_MODES for _ in range(_PGBENCH_CLIENTS)),
             *itertools.starmap(self._run_psycopg, _list_clients("psycopg").items()),
             self._run_pgjdbc(),
         ]

@@ -121,10 +121,8 @@ def _resume(pid: int) -> None:
         os.kill(pid, signal.SIGCONT)
 
 
-async def _evaluate(
-    cluster: LocalCluster, attempts: list[checks.Attempt], crashes_ms: list[float], report: Callable[[str], None]
-) -> ReplayResult:
-    dsn = await cluster.reader_dsn(await wait_for_primary(cluster))
+async def verify_rows(dsn: str, attempts: list[checks.Attempt]) -> tuple[list[checks.Row], list[str]]:
+    """Return the stored rows of the clients, and their differences from what the clients were told."""
     history = await fetch(dsn, "SELECT client, delta, aid, tid, bid FROM pgbench_history ORDER BY id")
     entries = await fetch(dsn, "SELECT client, number, produced, counter FROM entries")
     rows = checks.number_history((row[0], row[1:]) for row in history) + [checks.Row(*row[:3]) for row in entries]
@@ -137,7 +135,13 @@ async def _evaluate(
         problems += checks.check_totals(table, balances, ((row[column], row[1]) for row in history))
     counters = dict(await fetch(dsn, "SELECT name, value FROM counters"))
     problems += checks.check_totals("counters", counters, ((row[3], 1) for row in entries if row[3] in counters))
+    return rows, problems
 
+
+async def _evaluate(
+    cluster: LocalCluster, attempts: list[checks.Attempt], crashes_ms: list[float], report: Callable[[str], None]
+) -> ReplayResult:
+    rows, problems = await verify_rows(await cluster.reader_dsn(await wait_for_primary(cluster)), attempts)
     failovers_ms = [event.at_ms for event in await cluster.events() if event.kind == "epoch.opened"]
     outages = [(at_ms, min((ms for ms in failovers_ms if ms > at_ms), default=math.inf)) for at_ms in crashes_ms]
     kinds = checks.summarize(attempts, outages)

@@ -1,0 +1,1 @@
+"""The drills of proxies that run beside their application."""
