@@ -395,6 +395,7 @@ class Proxy:
             self._event_log.run,
             self._impact.run,
             self._interrupted_commits.run,
+            partial(self.endpoints[EndpointKind.WRITE].commit_tracker.follow_wal, self._sessions),
             self._budget.run,
             self.errors.run,
             self._quarantine_records.run,

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from typing import Any
 
+import psutil
 import pytest
+from psycopg import generators
 
+from holdfast.accounting.commit_token_rules import MAX_SCAN_BYTES
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.proxy_status import CommitTrackingStatus
 from holdfast_lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast_lab.sandbox.cluster import LocalCluster
-from tests.support.e2e.fixtures import current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, policy_cluster, wait_for_state
 from tests.support.installations import version_id
+from tests.support.proxy.cluster import until
 
 __all__ = ["policy_cluster"]
 pytestmark = [
@@ -23,6 +29,8 @@ pytestmark = [
 ]
 MIN_CRASHES = 2
 MAX_CRASHES = 8
+SAMPLED_SINCE = """select true from pg_stat_activity
+  where query_start > %s and query ~ 'concat.pg_postmaster_start_time' and pid <> pg_backend_pid()"""
 
 
 async def read_tracking_status(cluster: LocalCluster) -> CommitTrackingStatus:
@@ -54,3 +62,29 @@ async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster:
     assert result.outcomes[ReportedOutcome.COMMITTED] > 100
     assert status["commits"] + status["resolved_committed"] >= result.tracked[ReportedOutcome.COMMITTED]
     assert status["resolved_committed"] + status["resolved_aborted"] >= 1
+
+
+async def test_write_of_a_quiet_proxy_is_resolved_after_much_wal_of_others(policy_cluster: LocalCluster) -> None:
+    leader = await current_leader(policy_cluster)
+    direct_dsn = policy_cluster.superuser_dsn(leader, "app")
+    async with await connect(policy_cluster.write_dsn) as client, await connect(direct_dsn) as direct:
+
+        async def fetch(query: str, *values: object) -> Any:
+            row = await (await direct.execute(query, values or None)).fetchone()
+            return row and row[0]
+
+        await client.execute("create table quiet (n int); set application_name = quiet")
+        await client.execute("insert into quiet values (1)")
+        start = await fetch("select pg_current_wal_lsn()")
+        while await fetch("select pg_current_wal_lsn() - %s", start) <= MAX_SCAN_BYTES:
+            await direct.execute("select pg_logical_emit_message(false, 'other', ''), pg_switch_wal()")
+        await policy_cluster.wait_for_replay(direct)
+        for _ in range(2):  # the second request shows that the proxy has the first response
+            await until(partial(fetch, SAMPLED_SINCE, await fetch("select now()")))
+        psutil.Process(await fetch("select pid from pg_stat_activity where application_name = 'quiet'")).suspend()
+        client.pgconn.send_query(b"insert into quiet values (2)")
+        await policy_cluster.kill_postgres(leader)
+        (result,) = await client.wait(generators.execute(client.pgconn))
+        assert result.command_status == b"INSERT 0 1", result.error_message
+        assert await (await client.execute("select sum(n) from quiet")).fetchall() == [(3,)]
+    await wait_until_healthy(policy_cluster)

@@ -386,6 +386,8 @@ class ProxyTimeouts:
     """Timeout of one such request, which includes `QUORUM_WAIT_MS`."""
     replication_keepalive_interval_ms: ClassVar[int] = 1000
     """Interval between the proxy's own keepalive messages to a streaming replication client."""
+    token_lsn_interval_ms: ClassVar[int] = 3_000
+    """Interval at which a proxy with clients reads the WAL position from which its next commit would be looked up."""
     outcome_request_timeout_ms: ClassVar[int] = 30_000
     """Timeout of a request for the outcome of tracked commits. A retry makes a slow agent read the WAL again."""
     activity_interval_ms: ClassVar[int] = 400

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import time
+from collections.abc import Sized
 
 import aiohttp
 import structlog
@@ -27,7 +29,9 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.model.proxy_status import CommitTrackingStatus
 from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken
+from holdfast.proxy.reads.wal_sources import AgentSampleError, AgentWalSource
 from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.system import pacing, schedule
 from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 
@@ -68,6 +72,32 @@ class CommitTracker(TokenSource):
         self.resolved_committed += outcome is TransactionOutcome.COMMITTED
         self.resolved_aborted += outcome is TransactionOutcome.ABORTED
         return outcome
+
+    async def follow_wal(self, sessions: Sized) -> None:
+        """Sample the primary's WAL position while there are ``sessions``, until cancelled.
+
+        A lookup reads a limited amount of WAL, which other proxies' clients can write between two tokens of this one.
+        """
+        async for _ in schedule.every(ProxyTimeouts.token_lsn_interval_ms / 1000):
+            target = self.routing.get_primary()
+            if target is not None and self.is_enabled and sessions:
+                await self._follow_primary(target, sessions)
+            else:
+                await pacing.wait_if_idle()
+
+    async def _follow_primary(self, target: ServerTarget, sessions: Sized) -> None:
+        async def sample_repeatedly(source: AgentWalSource) -> None:
+            is_connected = await source.connect()
+            while is_connected and sessions:
+                sent_s = time.monotonic()
+                async with asyncio.timeout(ProxyTimeouts.outcome_request_timeout_ms / 1000):
+                    sample = await source.sample()
+                self.record_lsn(target.epoch, sample.flush_lsn, sent_s)
+                await schedule.delay(ProxyTimeouts.token_lsn_interval_ms / 1000)
+
+        async with contextlib.aclosing(AgentWalSource(self.routing, target)) as source:
+            with contextlib.suppress(AgentSampleError, TimeoutError):
+                await self.routing.run_while(lambda: self.routing.get_primary() == target, sample_repeatedly(source))
 
     async def close(self) -> None:
         await cancel_and_wait(self._lookup_task)

@@ -29,3 +29,5 @@ cdef class TokenSource(OptionalFeature):
     cpdef tuple issue_token(self, str prefix, long long epoch, long long pid, double checked_s)
 
     cpdef bint record_token_row(self, long long epoch, bytes row, double sent_s) except -1
+
+    cpdef record_lsn(self, long long epoch, unsigned long long lsn, double sent_s)

@@ -68,8 +68,12 @@ class TokenSource(OptionalFeature):
         if row[-12:-8] != _LSN_LENGTH:
             return False
         self.commits += 1
+        self.record_lsn(epoch, int.from_bytes(row[-8:], "big"), sent_s)
+        return True
+
+    def record_lsn(self, epoch: int, lsn: int, sent_s: float) -> None:
+        """Record a position that the primary reported for a request sent no earlier than the monotonic ``sent_s``."""
         if sent_s > self._sent_s:
             self._epoch = epoch
-            self._lsn = int.from_bytes(row[-8:], "big")
+            self._lsn = lsn
             self._sent_s = sent_s
-        return True
