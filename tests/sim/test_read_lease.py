@@ -166,7 +166,7 @@ def test_deposed_member_ends_the_lease_without_clients_too(setup: Setup) -> None
     setup.promote(N2)
     setup.run(1)
     setup.dcs.is_deposed = True
-    setup.run(12)
+    setup.run(32)
     assert not setup.lease.deadline.is_valid()
 
 

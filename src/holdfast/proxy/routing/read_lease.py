@@ -48,7 +48,7 @@ _UNUSED_RENEWAL_FRACTION = 0.42
 """The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the primary's agent, relative to ``read_lease_ms``."""
-_MAX_DEFERRAL_S = 10
+_MAX_DEFERRAL_S = 30
 """Interval of reads without clients. They keep the etcd token valid, and reveal a member without a quorum."""
 _LAPSES_BEFORE_LONG_LEASE = 4
 """Consecutive signs that the lease is too short. A single outage or suspension causes up to three."""
