@@ -15,8 +15,9 @@ from holdfast_lab.drill.hosts.probes import wait_until
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 MAX_REQUESTS_PER_S = 5
-DURATION_S = 25
-"""One round of the rehearsals."""
+SETTLE_S = 25
+DURATION_S = 75
+"""Three rounds of the rehearsals, and at least one collection of the findings, which the primary makes every minute."""
 TIMEOUT_S = 400
 SERVICES = "holdfast-agent", "holdfast-proxy"
 
@@ -61,7 +62,7 @@ async def test_idle_cluster_starts_few_requests() -> None:
         await asyncio.to_thread(install_counter, cluster)
         await cluster.install()
 
-        await asyncio.sleep(DURATION_S)  # the first rehearsals follow each other closely
+        await asyncio.sleep(SETTLE_S)  # the first rehearsals follow each other closely
         start_s = time.time()
 
         async def has_stayed_idle() -> bool:
@@ -76,5 +77,6 @@ async def test_idle_cluster_starts_few_requests() -> None:
         counts = await asyncio.to_thread(count_requests, cluster, start_s, start_s + DURATION_S)
         for request, count in counts.most_common():
             print(f"{count / DURATION_S:5.2f} a second: {request}")
+        print(f"{counts.total() / DURATION_S:5.2f} a second in all")
         assert await cluster.wait_until_healthy(0)
         assert counts.total() / DURATION_S <= MAX_REQUESTS_PER_S, counts
