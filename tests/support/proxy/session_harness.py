@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -142,6 +143,7 @@ class SessionHarness:
         )
         self.endpoint.routing.get_primary = lambda: self._target  # type: ignore[method-assign]
         self.endpoint.commit_tracker.is_enabled = tracking
+        self.endpoint.commit_tracker.read_random = Random(0).randbytes
         self._fast = fast
         self.begin()
 

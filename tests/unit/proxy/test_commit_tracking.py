@@ -327,3 +327,9 @@ def test_last_commit_follows_a_latency_that_has_grown() -> None:
     for sent_s in range(200, 225):
         source.record_commit(sent_s, sent_s + 0.5)
     assert source.last_commit_s == pytest.approx(224.5)
+
+
+def test_token_does_not_reveal_its_neighbors() -> None:
+    source = TokenSource()
+    numbers = [int(source.issue_token("token", 1, 7, 0.0)[0].split(b"-")[1], 16) for _ in range(4)]
+    assert max(numbers) - min(numbers) > 2**40

@@ -346,7 +346,7 @@ async def test_replayed_commit_has_a_new_token(requests: list[str | bytes], perc
         await harness.run(*requests[:-1])
         harness.start(requests[-1], percent)
         assert not sqlstates(await harness.fail_over())
-        first, second = (re.findall(rb"token-\d+", backend.sink.written) for backend in harness.backends)
+        first, second = (re.findall(rb"token-\w+", backend.sink.written) for backend in harness.backends)
         assert len(first) == len(second) == 1
         assert first != second
 

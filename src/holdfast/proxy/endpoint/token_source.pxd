@@ -13,7 +13,7 @@ cdef double _MAX_READ_DELAY_S
 
 cdef class TokenSource(OptionalFeature):
     cdef public long long commits
-    cdef long long _issued_count
+    cdef public object read_random
     cdef long long _epoch
     cdef unsigned long long _lsn
     cdef double _sent_s

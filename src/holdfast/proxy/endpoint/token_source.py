@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
+
 from holdfast.proxy.routing.route_cache import OptionalFeature
 
 IssuedToken = tuple[bytes, int, int]
@@ -20,7 +23,8 @@ class TokenSource(OptionalFeature):
         super().__init__()
         self.commits = 0
         """Number of tokens that a server reported as written to the WAL."""
-        self._issued_count = self._epoch = self._lsn = 0
+        self.read_random: Callable[[int], bytes] = os.urandom
+        self._epoch = self._lsn = 0
         self._sent_s = 0.0
         self.last_commit_s = 0.0
         """Monotonic time at which the server acknowledged the last commit of a write, or 0."""
@@ -55,8 +59,8 @@ class TokenSource(OptionalFeature):
         ``checked_s`` is a monotonic time at which the backend was running. A crash ends all backends and discards
         unflushed WAL, so the LSN of a token that was sent before that time may lie beyond the current end of WAL.
         """
-        self._issued_count += 1
-        text = f"{prefix}-{self._issued_count}-{pid}"
+        # Whoever knows a token can report its commit as replayed, so one token must not reveal another.
+        text = f"{prefix}-{self.read_random(8).hex()}-{pid}"
         return text.encode(), epoch, self._lsn if epoch == self._epoch and self._sent_s > checked_s else 0
 
     def record_token_row(self, epoch: int, row: bytes, sent_s: float) -> bool:
