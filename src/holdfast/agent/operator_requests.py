@@ -727,16 +727,23 @@ class ClusterControl:
         prefix = self._keys.quarantined_queries
         timestamp = self._event_log.take_timestamp()
         after = None
+        problem = ""
         try:
             for entry in (await self._dcs.list(prefix)).entries:
                 if split_scope(entry.key.removeprefix(prefix))[1] != key:  # each sidecar may have a record too
                     continue
-                after = apply_operator_decision(QuarantinedQuery.from_json(entry.value), decision, time.time() * 1000)
+                try:
+                    before = QuarantinedQuery.from_json(entry.value)
+                except StoredStateError as error:  # one sidecar's record must not keep the others as they are
+                    problem = str(error)
+                    continue
+                after = apply_operator_decision(before, decision, time.time() * 1000)
                 if await self._dcs.compare_and_swap(entry.key, after.to_json(), entry.revision) is None:
-                    hint = "check `holdfast traffic quarantine list` and try again"
-                    return False, f"the quarantine record changed: {hint}"
-        except (DcsUnavailableError, StoredStateError) as error:
-            return False, str(error)
+                    problem = "the quarantine record changed: check `holdfast traffic quarantine list` and try again"
+        except DcsUnavailableError as error:
+            problem = str(error)
+        if problem:
+            return False, problem
         if after is None:
             return False, f"there is no quarantined query {key}: see `holdfast traffic quarantine list`"
         self._record(

@@ -14,7 +14,7 @@ from typing import Final
 
 from holdfast.api.procedure.types import ProcedureRecord
 from holdfast.api.service import AgentContext, NotPrimaryError
-from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys, split_scope
 from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
@@ -186,7 +186,8 @@ def _select_value(keys: DcsKeys, key: str, value: bytes) -> bytes | None:
     """Return the lasting part of a DCS value, so that a crash or a batch of a migration adds no version."""
     try:
         if key.startswith(keys.quarantined_queries):
-            return value if QuarantinedQuery.from_json(value).is_permanent else None
+            scope, _ = split_scope(key.removeprefix(keys.quarantined_queries))  # a sidecar could fill the repository
+            return value if not scope and QuarantinedQuery.from_json(value).is_permanent else None
         if key.startswith(keys.procedures):
             record = ProcedureRecord.from_json(value)
             return replace(record, activity="", detail="", error=None, data=record.data | {"entries": []}).to_json()
