@@ -134,6 +134,7 @@ WITH calls AS (
 SELECT sample.*, EXISTS (TABLE pg_foreign_table)
   OR EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relpersistence = 'u')
   OR EXISTS (SELECT FROM pg_trigger WHERE oid >= 16384 AND tgdeferrable AND NOT tgisinternal)
+  OR EXISTS (SELECT FROM pg_rewrite WHERE oid >= 16384 AND ev_type <> '1')
   OR NOT (has_function_privilege('public', 3577, 'execute') AND has_function_privilege('public', 5060, 'execute'))
   OR (SELECT coalesce(sum(octet_length(prosrc)), 0) FROM pg_proc WHERE oid >= 16384) > {_SEARCHED_BYTES_MAX}
   OR EXISTS (SELECT FROM pg_proc WHERE oid >= 16384

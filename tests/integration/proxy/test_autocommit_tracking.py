@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
@@ -30,6 +31,11 @@ create trigger tells before insert on audited for each row execute function tell
 create constraint trigger tells after insert on observed initially deferred for each row execute function tells();
 create function announces() returns trigger language plpgsql as $$ begin notify jobs; return null; end $$;
 create trigger announces after delete on announced execute function announces();
+create table parted (n int) partition by list (n); create unlogged table part partition of parted default;
+create view ruled as select 1 as n; create rule answers as on insert to ruled do instead select new.n;
+create function routes() returns trigger language plpgsql as
+  $$ begin execute format('insert into %I values (1)', 'obs' || 'erved'); return null; end $$;
+create table routed (n int); create trigger routes before insert on routed for each row execute function routes();
 """
 TOKENS_BY_STATEMENT = {
     "insert into plain values (1)": 1,
@@ -55,6 +61,10 @@ TOKENS_BY_STATEMENT = {
     "insert into stamped default values returning is_first": 0,
     "insert into observed values (1)": 0,
     "insert into scratch values (1)": 0,
+    "insert into parted values (1)": 0,
+    "insert into ruled values (7)": 0,
+    "insert into routed values (1)": 0,
+    "with locked as (select from audited for update) select 1 / (count(*) - count(*)) from locked": 0,
 }
 
 
@@ -79,7 +89,6 @@ async def test_response_equals_that_of_a_direct_connection(trio: ThreeNodeCluste
     for port in (trio.servers[0].port, 0):
         trio.run("truncate auto.plain")
         client = await trio.connect(port, search_path="auto")
-        await client.send("select 1")  # the proxy reads the catalog after the first transaction
         responses.append({})
         for sql in TOKENS_BY_STATEMENT:
             before = tracker.commits
@@ -92,12 +101,38 @@ async def test_response_equals_that_of_a_direct_connection(trio: ThreeNodeCluste
     assert tokens == TOKENS_BY_STATEMENT
 
 
+async def test_write_after_an_idle_time_meets_the_current_catalog(trio: ThreeNodeCluster) -> None:
+    trio.run(SCHEMA)
+    direct = await trio.connect(trio.servers[0].port)
+    proxied = await trio.connect()
+    write = "insert into auto.plain values (1)"
+    assert await proxied.send(write) == await direct.send(write)
+    trio.run("create rule answers as on insert to auto.plain do also select 7")
+    (session,) = trio.proxy._sessions.values()
+    await until(lambda: session.link.catalog.is_overdue(time.monotonic()))
+    assert await proxied.send(write) == await direct.send(write)
+    assert trio.proxy.endpoints[EndpointKind.WRITE].commit_tracker.commits == 1
+
+
+async def test_write_whose_catalog_check_loses_its_server_runs_on_the_next_primary(pair: Pair) -> None:
+    await asyncio.to_thread(pair.n1.query, "create table first (n int); grant all on first to app", "app")
+    await until(lambda: bool(pair.n2.query("select 1 from pg_class where relname = 'first'", "app")))
+    async with await pair.cluster.connect() as client:
+        with pair.n1.session("app") as locking:
+            locking.execute("begin; lock pg_depend")
+            writing = asyncio.create_task(client.execute("insert into first values (1)"))
+            await until(lambda: any(session.inspection for session in pair.proxy._sessions.values()))
+            await pair.fail_over()
+            locking.close()
+        assert (await writing).rowcount == 1
+        assert await fetch(client, "select count(*) from first") == 1
+
+
 async def test_repeated_executions_in_one_batch_share_a_token(trio: ThreeNodeCluster) -> None:
     tracker = trio.proxy.endpoints[EndpointKind.WRITE].commit_tracker
     trio.run(SCHEMA)
     direct = await trio.connect(trio.servers[0].port)
     proxied = await trio.connect()
-    await proxied.send("select 1")
     executions = b"".join(execute("", str(number)) for number in range(5000))
     batch = parse("", "insert into auto.plain values ($1) returning n") + executions + SYNC
     assert await proxied.send(batch) == await direct.send(batch)

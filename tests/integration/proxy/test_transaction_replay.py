@@ -178,7 +178,7 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
 
     scenarios = (*REPLAYED, *MISMATCHED, *UNPROVEN, *IN_DOUBT)
     connections = [await pair.cluster.connect() for _ in scenarios]
-    await fetch(connections[0], "select 1")  # writes outside a block are tracked once the catalog has been checked
+    await fetch(connections[0], "select 1")  # a write is untracked while another session first reads the catalog
     with pair.n1.session("app") as locking:
         locking.execute("begin; lock table blocked")
         async with asyncio.TaskGroup() as group:

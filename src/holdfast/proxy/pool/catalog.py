@@ -138,7 +138,7 @@ class CatalogCache(CatalogCheckSchedule):
         began_s = time.monotonic()
         is_periodic = began_s >= self.due_s and not self._is_loading
         samples = self.samples.copy() if is_periodic else {}
-        self.is_outdated |= is_periodic and began_s >= self.due_s + self.interval_s
+        self.is_outdated |= is_periodic and self.is_overdue(began_s)
         self.charge(began_s)
         self._schedule_last_check()
         if not (self.is_loaded or self._is_stateless):

@@ -21,6 +21,8 @@ cdef class CatalogCheckSchedule:
     cdef public double interval_s
     cdef double _halved_s
 
+    cpdef bint is_overdue(self, double now_s) except -1
+
 
 @cython.final
 cdef class UnverifiedStatements:

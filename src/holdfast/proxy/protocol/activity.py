@@ -56,6 +56,10 @@ class CatalogCheckSchedule:
             self.counts = self.counts.translate(_HALVED)
             self._halved_s = now_s
 
+    def is_overdue(self, now_s: float) -> bool:
+        """Return whether the periodic check has been missed, as before the first transaction or after an idle time."""
+        return now_s >= self.due_s + self.interval_s
+
     def record_sequence_read(self) -> None:
         self.reads_sequences = True
 

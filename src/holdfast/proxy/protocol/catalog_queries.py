@@ -142,8 +142,10 @@ WITH builtin AS (
     FROM routines p
   UNION ALL SELECT relname, relname, 'unlogged' FROM relations WHERE relpersistence = 'u' AND relkind = 'r'
   UNION ALL SELECT relname, relname || '=', 'holdfast_remote' FROM relations WHERE relkind = 'f'
-  UNION ALL SELECT relname, relname || '=', 'holdfast_deferred' FROM relations r
-    WHERE EXISTS (SELECT FROM pg_trigger WHERE tgrelid = r.oid AND tgdeferrable AND NOT tgisinternal)
+  UNION ALL SELECT relname, relname || '=', 'holdfast_token_sensitive' FROM relations r
+    WHERE relpersistence = 'u' AND relkind = 'r'
+      OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = r.oid AND tgdeferrable AND NOT tgisinternal)
+      OR EXISTS (SELECT FROM pg_rewrite WHERE ev_class = r.oid AND ev_type <> '1')
   UNION ALL SELECT name, name || '=', 'update pg_settings' FROM parts
     WHERE catalog = 'pg_rewrite'::regclass AND 'pg_settings'::regclass::oid = ANY (used_relations)
   UNION ALL SELECT name, key, CASE WHEN is_too_large THEN {_TOO_LARGE}

@@ -51,6 +51,7 @@ _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
 _INTO: Final = re.compile(rb"\binto\b")
 _WRITE_WORD: Final = re.compile(rb"\b(?:insert|update|delete|merge)\b")
+_WRITE_IN_WITH: Final = re.compile(rb"[()]\s*+(?:insert|update|delete|merge)\b")
 _FIRST_WORD: Final = re.compile(rb"(?>(?:\s++|--[^\n\r]*+|/\*(?>(?:[^*/]++|\*(?!/)|/(?!\*))*)\*/)*)(\w*+)")
 _PARAMETER: Final = re.compile(rb"\$\d")
 _WRITE_TAGS: Final = (b"INSERT", b"UPDATE", b"DELETE", b"MERGE")
@@ -108,7 +109,7 @@ def choose_token_form(text: bytes, is_query: bool, hazards: Hazards) -> TokenFor
     lowered = text.lower()
     match = _FIRST_WORD.match(lowered)
     command = b"" if match is None else match[1]
-    if command not in _WRITES and not (command == b"with" and _WRITE_WORD.search(lowered)):
+    if command not in _WRITES and not (command == b"with" and _WRITE_IN_WITH.search(lowered)):
         return TokenForm.NONE
     may_have_parameters = is_query and b"$" in text and _PARAMETER.search(text) is not None
     needs_analysis = command == b"with" or may_have_parameters or _has_inner_semicolon(text)

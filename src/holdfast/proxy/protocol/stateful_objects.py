@@ -47,7 +47,7 @@ LOCKED_MARK: Final = b"holdfast_locked"
 """Parts of a source text that stand for code that was not read. Such an object is assumed to have every effect."""
 
 PROTOCOL_OBSERVER: Final = re.compile("|".join((*list_functions(Trait.SHOWS_PROTOCOL), "pg_stat_activity")).encode())
-_TOKEN_SENSITIVE_MARKS: Final = (b"holdfast_remote", b"holdfast_deferred", b"unlogged")
+_TOKEN_SENSITIVE_MARKS: Final = (b"holdfast_remote", b"holdfast_token_sensitive", b"unlogged")
 _NOTIFY: Final = re.compile(rb"\b(?:pg_)?notify\b")
 _LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
 _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)).lower()
@@ -98,7 +98,7 @@ _DEFINITIONS: Final = frozenset(("create", "alter", "drop", "grant", "revoke", "
 _OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]+")
 _QUOTED_NAME: Final = re.compile(rb'"([ !#-~]{1,63})"')
 _NOTABLE_WORDS: Final = frozenset(
-    b"currval lastval unlogged server extension set_config statement_timestamp trigger".split()
+    b"currval lastval unlogged server extension set_config statement_timestamp trigger rule".split()
 )
 _SETS: Final = re.compile(rb"""['$]\s*+(?:set|reset|listen|prepare)\s""")  # the first command of an SQL function
 _Item = TypeVar("_Item")
@@ -412,7 +412,7 @@ class Definition:
             ratings[_Effect.UNTRACKED] = WRITES_REMOTELY
         elif _NOTIFY.search(body):
             ratings[_Effect.UNTRACKED] = NOTIFIES
-        if body in _TOKEN_SENSITIVE_MARKS or PROTOCOL_OBSERVER.search(body):
+        if body in _TOKEN_SENSITIVE_MARKS or PROTOCOL_OBSERVER.search(body) or _DYNAMIC.search(body):
             ratings[_Effect.TOKEN_SENSITIVE] = StateChangeRisk.POSSIBLE
         if scan_settings(body) & HIDES_WARNINGS:
             ratings[_Effect.HIDES_WARNINGS] = StateChangeRisk.POSSIBLE

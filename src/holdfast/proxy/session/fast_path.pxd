@@ -79,7 +79,7 @@ cdef class FastPath(QueuedSession):
 
     cdef bint _is_known_available(self, double now_s) except -1
 
-    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint, waiter=PoolWaiter)
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint, waiter=PoolWaiter, needs_catalog=bint)
     cdef bint _try_forward(self, bytes data, double now_s) except -1
 
     @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double, waiter=PoolWaiter)

@@ -309,11 +309,12 @@ class FastPath(QueuedSession):
             return False
         text = batch.data if batch.is_simple else batch.sql
         self._statement_hash = self._throttle.hash_statement(text, 5 * batch.is_simple, self._permits.usage)
-        if self._needs_general_path():
+        is_idle = self._exchange.replies.queue.status == _IDLE
+        needs_catalog = is_idle and self._links.current.catalog.is_overdue(now_s) and self._commit_tracker.is_enabled
+        if (needs_catalog and batch.may_write()) or self._needs_general_path():
             batch.reset()
             return False
         self._timer.request = data
-        is_idle = self._exchange.replies.queue.status == _IDLE
         if is_idle and server is not None:
             if not self._route_cache.lease_deadline.is_valid_at(now_s):
                 batch.reset()

@@ -834,8 +834,10 @@ class Session:
         if self.server is None and self._try_roll_back(request):
             return None
         if self._routed_read is None:  # a single read has its server, and does not load the primary
-            decision = self._hold(request) or self._place(request) or self._admit(request)
-            if decision is not None:
+            decision = self._hold(request) or self._place(request)
+            if decision is None and not self._is_recovering:
+                decision = self._state_check.await_catalog(request)
+            if (decision := decision or self._admit(request)) is not None:
                 return decision
         server = self.server
         assert server is not None

@@ -24,6 +24,7 @@ from holdfast.core.sql.script import split_statements
 from holdfast.core.sql.session_effects import PinReason, mentions_execute
 from holdfast.proxy.pool.catalog import VersionSteps
 from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol.commit_tracking import choose_token_form
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import (
     SET_CONFIG_OID,
@@ -39,7 +40,7 @@ from holdfast.proxy.protocol.inspection import (
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
-from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_words
+from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, StateChangeRisk, split_words
 from holdfast.proxy.session.decisions import Decision, Stall, Wait
 from holdfast.proxy.session.delivery import Delivery, Withholding
 from holdfast.proxy.session.exchange import Exchange
@@ -67,6 +68,7 @@ class StateCheck:
         "_delivery",
         "_exchange",
         "_has_agent_left",
+        "_has_checked_catalog",
         "_is_commit_unverified",
         "_links",
         "_verified_checksum",
@@ -86,6 +88,7 @@ class StateCheck:
         self._verified_checksum = ""  # that of the catalog just before the last state query, if it is known
         self._version: asyncio.Future[CatalogVersion] | None = None  # the answer for which the running check waits
         self._has_agent_left = False  # for the statement that is about to be sent
+        self._has_checked_catalog = False  # likewise
 
     def await_agent_exit(self, request: Request) -> Decision:
         """Hold a statement that the agent's connection for catalog checks would delay or fail, until that is closed."""
@@ -107,11 +110,33 @@ class StateCheck:
 
         return Wait(release)
 
+    def await_catalog(self, request: Request) -> Decision:
+        """Hold a write outside a block for an overdue catalog check, on which its commit token depends."""
+        link = self._links.current
+        server = link.server
+        may_need_token = self._links.endpoint.commit_tracker.is_enabled and self._exchange.queue.is_idle
+        if server is None or link.routed or self._has_checked_catalog or not may_need_token:
+            return None
+        text = request.sql or b""
+        if not (link.catalog.is_overdue(time.monotonic()) and choose_token_form(text, False, NO_HAZARDS)):
+            return None
+
+        def check(server: ServerConnection) -> InspectionSteps:
+            yield from link.catalog.refresh(server, [text], self._ask_agent(server))
+            self._has_checked_catalog = True
+
+        async def begin() -> None:
+            if server is self._links.server and self.inspection is None:
+                self.inspect(server, check(server))
+
+        return Wait(begin)
+
     def record_activity(self, kind: int, response: PendingResponse | None, buffer: bytes, start: int) -> None:
         """Record the code that the client's message at ``start`` runs."""
         activity = self._links.current.activity
-        if self._has_agent_left and kind in (m.QUERY, m.EXECUTE, m.SYNC):
+        if kind in (m.QUERY, m.EXECUTE, m.SYNC):
             self._has_agent_left = False
+            self._has_checked_catalog = False
         if kind == m.FUNCTION_CALL:
             oid = int.from_bytes(buffer[start + HEADER_BYTES : start + HEADER_BYTES + 4], "big")
             activity.add(b"do 'set_config()'" if oid == SET_CONFIG_OID else b"do 'holdfast_call_%d()'" % oid)
