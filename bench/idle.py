@@ -165,7 +165,7 @@ def measure_with(python: str, seconds: int) -> dict[str, Figures]:
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if done.returncode != 0:
         raise SystemExit(f"the measurement with {python} failed")
-    return dict(json.loads(done.stdout))
+    return dict(json.loads(done.stdout.splitlines()[-1]))  # log messages can precede the figures
 
 
 def print_results(current: Mapping[str, Figures], baseline: Mapping[str, Figures]) -> None:
