@@ -39,8 +39,8 @@ class _Instances:
         installed = self._host.path("/etc/holdfast")
         self._config = cluster.bed.root / "sidecar.toml"
         self._config.write_text((installed / "proxy.toml").read_text().replace("/etc/holdfast", str(installed)))
-        self._log = cluster.bed.root / "logs/sidecars.log"
-        self._log.parent.mkdir(exist_ok=True)
+        self._log = cluster.bed.root / "logs" / SIDECAR_HOST / "instances.log"
+        self._log.parent.mkdir(parents=True, exist_ok=True)
         self._addresses = (f"10.77.{2 + number // 250}.{1 + number % 250}" for number in itertools.count())
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
