@@ -6,6 +6,9 @@ import asyncio
 
 import pytest
 
+from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import Pair, fetch, member, until
 
 pytestmark = pytest.mark.live
@@ -43,6 +46,31 @@ async def test_held_session_connects_to_candidate_before_promotion(pair: Pair) -
         await pair.promote()
         assert await running == pid
         assert await fetch(connection, "show transaction_read_only") == "off"
+
+
+@pytest.mark.parametrize("is_replayed", [True, False])
+async def test_session_in_doubt_connects_early_for_its_replay(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_replayed: bool
+) -> None:
+    outcome: asyncio.Future[TransactionOutcome] = asyncio.get_running_loop().create_future()
+    monkeypatch.setattr(pair.proxy.endpoints[EndpointKind.WRITE].commit_tracker, "resolve_outcome", lambda *_: outcome)
+    assert pair.cluster.state is not None
+    await pair.cluster.write(pair.cluster.state.with_quorum(Quorum(frozenset((member("n2"),)), 1)))
+    async with await pair.cluster.connect() as connection:
+        await connection.execute("create table early (n int)")
+        await until(lambda: bool(pair.n2.query("select 1 from pg_class where relname = 'early'", "app")))
+        await asyncio.to_thread(pair.n1.set_standby_names, "absent")
+        writing = asyncio.create_task(connection.execute("insert into early values (1)"))
+        await until(lambda: bool(pair.n1.query("select 1 from pg_stat_activity where wait_event = 'SyncRep'")))
+        await pair.lose_primary()
+        await set_candidate(pair, "n2")
+        ((pid, query),) = await sessions(pair, 1)
+        assert query == ""
+        await pair.promote()
+        outcome.set_result(TransactionOutcome.ABORTED if is_replayed else TransactionOutcome.COMMITTED)
+        await writing
+        assert (await fetch(connection, "select pg_backend_pid()") == pid) == is_replayed
+        await sessions(pair, 1)
 
 
 async def test_new_epoch_closes_preconnection(pair: Pair) -> None:

@@ -117,12 +117,16 @@ class CommitTracker(TokenSource):
     async def _run_lookups(self) -> None:
         """Send the pending lookups in batches, with backoff, until all are resolved."""
         delay_ms = ProxyTimeouts.min_reconnect_delay_ms
+        contacted = None
         while self._pending_lookups:
             version = self.routing.version
             target = self.routing.get_primary()
             results: tuple[TokenResult, ...] = ()
             if target is not None:
                 results = self._resolve_discarded(target) or await self._query_while_primary(target)
+            elif (candidate := self.routing.get_candidate()) is not None and candidate != contacted:
+                contacted = candidate
+                await self._connect_early(candidate)
             for result in results:
                 _, future = self._pending_lookups.get(result.token, (None, None))
                 if result.outcome is not TransactionOutcome.IN_PROGRESS and future is not None and not future.done():
@@ -149,15 +153,31 @@ class CommitTracker(TokenSource):
         results = await self.routing.run_while(lambda: self.routing.get_primary() == target, self._post(target))
         return results or ()
 
-    async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
-        queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
+    async def _connect_early(self, candidate: ServerTarget) -> None:
+        """Open the connection for the lookups during a promotion, after which the agent is busy."""
+
+        async def request() -> None:
+            url = build_api_url(candidate.api_url, "/live")
+            with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
+                async with self._get_session().get(url, headers=self.routing.agent_token.headers) as response:
+                    await response.read()
+
+        await self.routing.run_while(lambda: self.routing.get_candidate() == candidate, request())
+
+    def _get_session(self) -> aiohttp.ClientSession:
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=ProxyTimeouts.outcome_request_timeout_ms / 1000)
             self._http_session = create_session(self.routing.agent_tls, timeout)
+        return self._http_session
+
+    async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
+        queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
         url = build_api_url(target.api_url, "/outcomes")
         headers = self.routing.agent_token.headers
         try:
-            async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as response:
+            async with self._get_session().post(
+                url, data=serialize_token_queries(queries), headers=headers
+            ) as response:
                 raw = await response.read()
             self.routing.agent_token.record_response(response.status)
             if response.status == 401:  # retrying cannot help, so the clients are not kept waiting

@@ -15,7 +15,7 @@ class ConnectSlots:
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self.limit = limit
         self._used_count = 0
         self._used = Counter[str]()
         self._waiting: dict[asyncio.Future[None], str] = {}
@@ -23,7 +23,7 @@ class ConnectSlots:
     @asynccontextmanager
     async def use(self, user: str) -> AsyncIterator[None]:
         grant = asyncio.get_running_loop().create_future()
-        if self._used_count < self._limit or user not in self._used:
+        if self._used_count < self.limit or user not in self._used:
             self._grant(grant, user)
         else:
             self._waiting[grant] = user
@@ -49,5 +49,5 @@ class ConnectSlots:
             del self._used[user]
             if (own := next((grant for grant, name in self._waiting.items() if name == user), None)) is not None:
                 self._grant(own, user)
-        if self._waiting and self._used_count < self._limit:
+        if self._waiting and self._used_count < self.limit:
             self._grant(*next(iter(self._waiting.items())))

@@ -151,6 +151,7 @@ class Endpoint:
     """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
     _connect_slots: ConnectSlots = field(init=False)
+    _early_logins: dict[ServerRequester, Preconnect] = field(init=False, default_factory=dict)
     _full_retry_slots: ConnectSlots = field(default_factory=lambda: ConnectSlots(FULL_SERVER_RETRIERS_MAX))
     _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
@@ -377,7 +378,7 @@ class Endpoint:
         """Connect a session to ``target``, or return None if it is unavailable. Raises `ServerRefusedError`."""
         if not self.breakers.allows_attempt(target):
             return None
-        preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
+        preconnect = self._create_preconnect()
         async with self._get_connect_slots(requester.server_parameters):
             with suppress(ServerFullError, CredentialsRefusedError):
                 return await self._try_while_routed(target, requester, preconnect)
@@ -584,6 +585,26 @@ class Endpoint:
                     self.reclaimer.request(error, held=1)  # an established session also has a claim on busy pools
                 await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
+    def _create_preconnect(self) -> Preconnect:
+        return Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
+
+    async def log_in_early(self, requester: ServerRequester) -> None:
+        """Log in to each candidate until cancelled, for the next `acquire`. `discard_early_login` must follow.
+
+        A pool would not count the connection, and further logins would exceed the limit of concurrent ones.
+        """
+        if requester.pool is not None or len(self._early_logins) >= self._connect_slots.limit:
+            return
+        preconnect = self._early_logins[requester] = self._create_preconnect()
+        while requester in self._early_logins:
+            if (candidate := self.routing.get_candidate()) is not None:
+                preconnect.start(candidate, requester.server_parameters)
+            await self.routing.wait_changed()
+
+    def discard_early_login(self, requester: ServerRequester) -> None:
+        if (preconnect := self._early_logins.pop(requester, None)) is not None:
+            preconnect.discard()
+
     def _get_connect_slots(self, parameters: dict[str, str]) -> AbstractAsyncContextManager[None]:
         """Return separate slots for LDAP, so that a directory that hangs delays no other login."""
         if self.users.get_credentials(parameters).ldap_password:
@@ -596,7 +617,7 @@ class Endpoint:
         """Open a connection. With a ``pool``, raise `_ConnectionReleasedError` if that has an idle one meanwhile."""
         await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
         async with self._get_connect_slots(requester.server_parameters):
-            preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
+            preconnect = self._early_logins.pop(requester, None) or self._create_preconnect()
             try:
                 return await self._acquire_with_retry(requester, hold, once, preconnect, pool)
             except (ServerFullError, CredentialsRefusedError) as error:

@@ -156,7 +156,13 @@ class LossRecovery:
         assert interruption.loss.token is not None
         endpoint = self._links.endpoint
         timeout_ms = endpoint.settings.timeouts.hold_timeout_ms
-        outcome = await endpoint.commit_tracker.resolve_outcome(interruption.loss.token, timeout_ms)
+        early_login = asyncio.create_task(endpoint.log_in_early(self._links))  # a replay would wait for it
+        try:
+            outcome = await endpoint.commit_tracker.resolve_outcome(interruption.loss.token, timeout_ms)
+        finally:
+            early_login.cancel()
+            if not self.is_running:  # the session may have ended before that task began
+                endpoint.discard_early_login(self._links)
         interruption.facts &= ~Fact.MAY_RESOLVE
         if outcome is TransactionOutcome.COMMITTED:
             interruption.outcome = outcome
@@ -222,6 +228,7 @@ class LossRecovery:
     def _end(self) -> None:
         self.is_running = False
         self.replay = None
+        self._links.endpoint.discard_early_login(self._links)
         if self.unreported_reason is None:
             self._session.forget_recovery()
 
