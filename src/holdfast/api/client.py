@@ -182,7 +182,7 @@ class ClusterClient:
     async def _read_has_lease(self, url: str) -> bool | None:
         """Return whether the process at ``url`` has a lease, or None if the DCS does not tell."""
         keys = {address.api_url: self._keys.node(name) for name, address in self.topology.addresses.items()}
-        proxies = {proxy.api_url: proxy.process_name for proxy in self.topology.proxies}
+        proxies = {proxy.api_url: proxy.process_id for proxy in self.topology.proxies}
         with contextlib.suppress(HoldfastError, TimeoutError):
             async with Wait(COMMAND_REQUEST_TIMEOUT_S):
                 if url in keys:

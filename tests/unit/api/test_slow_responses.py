@@ -61,11 +61,11 @@ async def test_request_outlasts_its_timeout_while_agent_renews_its_lease(cluster
 
 async def test_request_to_proxy_outlasts_its_timeout_only_while_it_renews_its_lease(cluster: ClusterClient) -> None:
     url = cluster.api_url(NODE)
-    proxy = ProxyRecord("db1:1", "db1:1", "db1:2", url)
+    proxy = ProxyRecord("db1:1", "db1:1", "db1:2", url, process_id="a1")
     cluster.topology = ClusterTopology("main", proxies=(proxy,))
-    await cluster.dcs().put(KEYS.proxy_epoch("db1:10") + "/a", b"1")
+    await cluster.dcs().put(KEYS.proxy_epoch("a10") + "/a", b"1")
     assert not await cluster._is_alive(url)
-    await cluster.dcs().put(KEYS.proxy_epoch(proxy.process_name) + "/b", b"1")
+    await cluster.dcs().put(KEYS.proxy_epoch(proxy.process_id) + "/b", b"1")
     assert await cluster.client_for(url, cluster.auth_headers).get("/slow", bytes, 100) == b"late"
 
 
