@@ -110,6 +110,7 @@ class CatalogCache(CatalogCheckSchedule):
         self._is_complete = False  # all objects have been read since that checksum appeared
         self._complete_read_due_s = -math.inf
         self._is_stateless = False  # the last answer made the definitions unnecessary
+        self._had_no_effects = False  # according to the last answer that the agent has really given
         self._needs_definitions = False
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
@@ -117,7 +118,9 @@ class CatalogCache(CatalogCheckSchedule):
     def choose_token_form(self, text: bytes, is_query: bool) -> TokenForm:
         """Return `choose_token_form` for this database. A write is not tracked before the first check."""
         return (
-            choose_token_form(text, is_query, self.hazards) if self.is_loaded or self._is_stateless else TokenForm.NONE
+            choose_token_form(text, is_query, self.hazards)
+            if self.is_loaded or self._had_no_effects
+            else TokenForm.NONE
         )
 
     def require_definitions(self) -> None:
@@ -173,6 +176,8 @@ class CatalogCache(CatalogCheckSchedule):
             version.has_stateful_code or self.has_hazards or self.hazards.untracked or self.hazards.token_sensitive
         )
         self._is_stateless = not (has_effects or self._needs_definitions)
+        if version != UNKNOWN_CATALOG_VERSION:  # the agent's host may just have been lost, when tokens matter most
+            self._had_no_effects = not has_effects
         if self._is_stateless or self._is_complete:
             return None
         if not self._is_loaded:
@@ -435,6 +440,7 @@ class CatalogCache(CatalogCheckSchedule):
         any(server.verify_session() for server in self._find_unchecked())
 
     def _fail(self, error: m.ErrorReport) -> bool:
+        self._had_no_effects = False
         self.due_s = -math.inf
         if error.text != self._last_error:
             fix = "allow the application's roles to read pg_catalog; until then every transaction is verified"
