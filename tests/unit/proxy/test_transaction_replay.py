@@ -610,6 +610,16 @@ async def test_long_transaction_is_not_replayed(is_pending: bool) -> None:
         await assert_not_replayed(harness, "duration")
 
 
+async def test_silence_of_a_lost_primary_is_no_execution_time() -> None:
+    async with ReplayHarness() as harness:
+        harness.start(f"begin; {INSERT}")
+        harness.session.exchange.sent_s -= 15
+        harness.endpoint.commit_tracker.sampled_s = harness.session.exchange.sent_s + 1
+        await harness.crash()
+        await harness.promote()
+        assert sqlstates(bytes(harness.sink.written) + await harness.run("commit")) == []
+
+
 async def test_idle_time_does_not_count_as_execution() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import time
 from collections.abc import Sized
 
@@ -48,6 +49,8 @@ class CommitTracker(TokenSource):
         self.routing = routing
         self.resolved_committed = 0
         self.resolved_aborted = 0
+        self.sampled_s = math.inf
+        """Monotonic time at which `follow_wal` last found the primary running; infinite if it never has."""
         self._pending_lookups: _PendingLookups = {}
         self._lookup_task: asyncio.Task[None] | None = None
         self._http_session: aiohttp.ClientSession | None = None
@@ -93,6 +96,7 @@ class CommitTracker(TokenSource):
                 async with asyncio.timeout(ProxyTimeouts.outcome_request_timeout_ms / 1000):
                     sample = await source.sample()
                 self.record_lsn(target.epoch, sample.flush_lsn, sent_s)
+                self.sampled_s = sent_s
                 await schedule.delay(ProxyTimeouts.token_lsn_interval_ms / 1000)
 
         async with contextlib.aclosing(AgentWalSource(self.routing, target)) as source:

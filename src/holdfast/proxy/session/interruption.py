@@ -220,9 +220,17 @@ def _may_have_crashed(exchange: Exchange, links: ServerLinks, running: RunningWo
     # Other connections to the first lost node fail with it, whatever they are sent.
     if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
         return True
-    if (time.monotonic() - exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
+    if (_estimate_end_s(exchange, links, server) - exchange.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
         return True
     return is_blamed(links, running)
+
+
+def _estimate_end_s(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> float:
+    """Return the monotonic time until which the request can have run. A lost host's silence may last much longer."""
+    if not server.target.is_primary:
+        return time.monotonic()
+    missed_sample_s = links.endpoint.commit_tracker.sampled_s + ProxyTimeouts.token_lsn_interval_ms / 1000
+    return min(time.monotonic(), max(exchange.sent_s, missed_sample_s))
 
 
 def _is_synchronous(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> bool:
@@ -250,7 +258,7 @@ def _plan_replay(
     if not (can_continue or any(response.needs_error for response in loss.responses)):
         return None
     if not queue.is_between_statements:
-        record.add_response(b"", exchange.sent_s, time.monotonic())
+        record.add_response(b"", exchange.sent_s, _estimate_end_s(exchange, links, server))
     if record.discard_reason is not None:
         return record.discard_reason
     if exchange.state.pins or not record.requests:
