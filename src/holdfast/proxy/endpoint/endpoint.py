@@ -596,9 +596,12 @@ class Endpoint:
         if requester.pool is not None or len(self._early_logins) >= self._connect_slots.limit:
             return
         preconnect = self._early_logins[requester] = self._create_preconnect()
+        database = requester.server_parameters.get("database") or requester.server_parameters["user"]
         while requester in self._early_logins:
             if (candidate := self.routing.get_candidate()) is not None:
                 preconnect.start(candidate, requester.server_parameters)
+                # The response to the replay waits for a catalog check, the first of which is slow for the agent.
+                self.catalog_versions.request(candidate, database)
             await self.routing.wait_changed()
 
     def discard_early_login(self, requester: ServerRequester) -> None:
