@@ -111,11 +111,11 @@ def choose_token_form(text: bytes, is_query: bool, hazards: Hazards) -> TokenFor
     command = b"" if match is None else match[1]
     if command not in _WRITES and not (command == b"with" and _WRITE_IN_WITH.search(lowered)):
         return TokenForm.NONE
-    may_have_parameters = is_query and b"$" in text and _PARAMETER.search(text) is not None
+    may_have_parameters = is_query and _contains(text, b"$") and _PARAMETER.search(text) is not None
     needs_analysis = command == b"with" or may_have_parameters or _has_inner_semicolon(text)
     if needs_analysis and classify_statement(text) is not StatementKind.WRITE:
         return TokenForm.NONE
-    if (may_have_parameters and has_parameters(text)) or b"\0" in text or PROTOCOL_OBSERVER.search(lowered):
+    if (may_have_parameters and has_parameters(text)) or _contains(text, b"\0") or PROTOCOL_OBSERVER.search(lowered):
         return TokenForm.NONE
     if hazards.token_sensitive is not None and hazards.token_sensitive.is_named_in(text):
         return TokenForm.NONE
@@ -155,7 +155,12 @@ def _may_write(text: bytes) -> bool:
 
 def _has_inner_semicolon(text: bytes) -> bool:
     """Return False if the text certainly has only one statement."""
-    return b";" in text.rstrip(b"; \t\r\n")
+    return _contains(text.rstrip(b"; \t\r\n"), b";")
+
+
+def _contains(text: bytes, part: bytes) -> bool:
+    """Do the work of ``in``, which first tries to convert ``part`` to a number, and formats an error each time."""
+    return text.find(part) >= 0
 
 
 def classify_writes(text: bytes | None, tag: bytes) -> Writes:
@@ -190,7 +195,7 @@ def writes_at_commit(text: bytes) -> bool:
     Such a transaction may get its XID only during the commit, which is too late for a conditional token.
     """
     lowered = text.lower() if len(text) <= TEXT_BYTES_MAX else b""
-    if b"notify" not in lowered and b"hold" not in lowered and b'u&"' not in lowered:
+    if not (_contains(lowered, b"notify") or _contains(lowered, b"hold") or _contains(lowered, b'u&"')):
         return False
     return any(map(_is_deferred_write, analyze(text).possible_statements))
 

@@ -445,7 +445,8 @@ class FastBatch:
             if step & _DROP:
                 if not self._take_dropped(kind, data, position, end):
                     return None
-                out = out + data[begin:position]
+                if position > begin:
+                    out = out + data[begin:position]
                 begin = end
                 step = step - _DROP
             if kind != _DATA_ROW:
