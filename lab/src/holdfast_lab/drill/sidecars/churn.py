@@ -83,6 +83,10 @@ class _ChurnRun:
             Measurement("slowest client with one sidecar", "note", alone_ms, "ms"),
             make_target(f"slowest client with {_INSTANCES} sidecars", many_ms, "ms", at_most=limit_ms),
         ]
+        if many_ms > limit_ms:
+            self._result.problems.append(
+                f"the sidecars delayed a failover by {many_ms - alone_ms} ms, more than a lease"
+            )
         self.instances.close()
         if not await wait_until(self._have_records_expired, DrillTimeouts().recovery_timeout_s, interval_s=1):
             self._result.problems.append(f"etcd has kept records of the sidecars: {await self._list_records()}")
