@@ -17,6 +17,8 @@ import pytest
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.catalog import CatalogCache
+from holdfast.proxy.protocol.inspection import Inspection
+from holdfast.proxy.session.delivery import Withholding
 from holdfast.proxy.session.session import Session
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.fixtures import with_oldest_and_newest
@@ -406,7 +408,15 @@ async def test_session_that_ends_in_a_state_check_first_receives_its_result(
     install(shared_primary, ENTER + "create table t (a text)")
     client = await connect()
     await client.execute("select 1")
-    monkeypatch.setattr(Session, "_complete_state_check", lambda session, _: session.terminate(m.fatal("57P01", "x")))
+    complete = Session._complete_state_check
+
+    def terminate_after_write(session: Session, inspection: Inspection) -> None:
+        if session.delivery.peek(Withholding.STATE_CHECK):
+            session.terminate(m.fatal("57P01", "x"))
+        else:  # an overdue catalog is also checked before the write
+            complete(session, inspection)
+
+    monkeypatch.setattr(Session, "_complete_state_check", terminate_after_write)
     await client.execute("insert into t values (enter())")
     assert shared_primary.query("table state.t", "app") == [("a",)]
     with pytest.raises(psycopg.OperationalError):
