@@ -45,15 +45,16 @@ def test_demo_passes_and_keep_leaves_cluster_running(place: Path) -> None:
     assert result["passed"] is True
     assert result["cluster"]["nodes"] == 3
     assert (result["writes"]["lost"], result["writes"]["duplicated"]) == (0, 0)
-    assert result["writes"]["errors"] == 0, result["writes"]
+    assert result["writes"]["unknown"] == 0, result["writes"]
     blocks = result["writes"]["transaction_blocks"]
     statements = result["writes"]["single_statements"]
-    assert blocks["unknown"] == 0, result["writes"]
-    assert statements["unknown"] <= 4, result["writes"]  # the running write of each writer
+    assert blocks["errors"] == 0, result["writes"]
+    # The running write of each writer is reported as rolled back: it asks for its server, which rules out a replay.
+    assert statements["errors"] == result["writes"]["sqlstates"].get("40001", 0) <= 4, result["writes"]
     assert blocks["acknowledged"] + statements["acknowledged"] == result["writes"]["acknowledged"]
     words = " ".join(output.split())
     assert f"transaction blocks 0 / 0 ({blocks['acknowledged']:,} acknowledged)" in words
-    assert f"single statements 0 / {statements['unknown']} ({statements['acknowledged']:,} acknowledged)" in words
+    assert f"single statements {statements['errors']} / 0 ({statements['acknowledged']:,} acknowledged)" in words
     assert result["rejoined"] is True
     assert Path(result["report"]).is_file()
     (root,) = clusters(place)
