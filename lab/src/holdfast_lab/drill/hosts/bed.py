@@ -23,7 +23,7 @@ from holdfast.postgres.installation import (
 )
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
-from holdfast_lab.drill.hosts.cpu_groups import create_cpu_group
+from holdfast_lab.drill.hosts.cpu_groups import build_entry_script, create_cpu_group
 from holdfast_lab.drill.hosts.disk import (
     LAB_DIR,
     PACKAGE_DIR,
@@ -82,6 +82,11 @@ class Bed:
             self.install_script("pgbackrest", f'exec {shlex.quote(program)} "$@"')
         else:
             subprocess.run(["install", program, self.shared / "bin/pgbackrest"], check=True)
+
+    def wrap_in_cpu_group(self, name: str, command: Sequence[str]) -> list[str]:
+        """Return the command line that runs ``command`` in a group with a host's share. See `enable_cpu_groups`."""
+        assert self._options.cpu_group is not None
+        return ["sh", "-ec", f'{build_entry_script(self._options.cpu_group / name)}\nexec "$@"', "sh", *command]
 
     def enable_cpu_groups(self) -> None:
         """Give each host that is created later an equal share of the CPUs, which its systemd divides by weight.

@@ -35,6 +35,7 @@ class _Instances:
     """Sidecars on the application's host. Each has a new address, and the client port of the one that it replaces."""
 
     def __init__(self, cluster: HostCluster) -> None:
+        self._bed = cluster.bed
         self._host = cluster.hosts[SIDECAR_HOST]
         installed = self._host.path("/etc/holdfast")
         self._config = cluster.bed.root / "sidecar.toml"
@@ -51,7 +52,8 @@ class _Instances:
         settings = {"HOST": address, "WRITE_PORT": _FIRST_PORT + slot, "READ_PORT": _FIRST_PORT + _INSTANCES + slot}
         variables = (f"HOLDFAST__PROXY__{name}={value}" for name, value in settings.items())
         program = (sys.executable, "-m", "holdfast.cli", "run", "proxy", "--config", str(self._config))
-        command = self._host.wrap_command("env", *variables, *program)
+        # As separate sessions, the sidecars would take from the database hosts the CPU time of twenty hosts.
+        command = self._bed.wrap_in_cpu_group("sidecars", self._host.wrap_command("env", *variables, *program))
         with self._log.open("ab") as log:
             self.processes[slot] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
@@ -149,7 +151,7 @@ class _ChurnRun:
 
 async def run_many_sidecars(options: StandaloneOptions) -> SidecarResult:
     """Run the drill once, and save its logs. Raises `HoldfastError` if no cluster forms."""
-    async with host_cluster(progress=options.report, with_sidecar=True) as cluster:
+    async with host_cluster(progress=options.report, with_sidecar=True, with_cpu_groups=True) as cluster:
         with record_failure(cluster, options, MANY_SIDECARS.name) as result:
             run = _ChurnRun(cluster, options, result)
             with contextlib.closing(run.instances):
