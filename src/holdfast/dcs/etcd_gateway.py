@@ -12,6 +12,7 @@ import base64
 import contextlib
 import errno
 import json
+import random
 import ssl
 from base64 import b64encode
 from collections import defaultdict
@@ -140,8 +141,9 @@ class EtcdGateway:
         self._endpoints = settings.endpoints
         for endpoint in settings.endpoints:
             learn_address(endpoint)
-        self._preferred = 0
-        self._local_endpoint = settings.endpoints[0] if settings.managed else ""
+        # A sidecar has no member on its host. If all chose the same one, they would all reconnect when it fails.
+        self._preferred = random.randrange(len(settings.endpoints)) if settings.user == SIDECAR else 0
+        self._local_endpoint = settings.endpoints[self._preferred] if settings.managed else ""
         """``holdfast init`` lists a host's own member first."""
         files = settings.ca_file, settings.cert_file, settings.key_file
         contexts = FileCache(files, lambda: build_tls_context(settings))
