@@ -69,6 +69,7 @@ _EXPLICIT_LOCK: Final = re.compile(r"^lock\b|\bpg_(?:try_)?advisory_|\bskip lock
 
 _ENDS_BATCH: Final = frozenset((m.QUERY, m.SYNC))
 _ALLOWED_MESSAGES: Final = _ENDS_BATCH | EXTENDED_MESSAGES | {m.FLUSH}
+_PREPARING_MESSAGES: Final = frozenset((m.PARSE, m.DESCRIBE, m.CLOSE, m.FLUSH, m.SYNC))
 _ENDS_TRANSACTION: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
 _KEEPS_STATUS: Final = frozenset(TransactionControl).difference(*CONTROLS_BY_TAG.values())
 _FLUSH: Final = m.message(m.FLUSH)
@@ -172,7 +173,9 @@ def _list_notices(answers: Iterable[Sequence[bytes]]) -> list[bytes]:
 
 
 def summarize_batch(batch: bytes, prepared: Mapping[bytes, bytes]) -> CodeSummary:
-    """Apply `summarize_messages` to consecutive messages."""
+    """Apply `summarize_messages` to consecutive messages. A batch that only prepares statements runs no code."""
+    if all(kind in _PREPARING_MESSAGES for kind, _, _ in iter_messages(batch)):
+        return summarize_texts(())
     return summarize_messages((batch[start:end] for _, start, end in iter_messages(batch)), prepared)
 
 
