@@ -101,17 +101,20 @@ async def test_response_equals_that_of_a_direct_connection(trio: ThreeNodeCluste
     assert tokens == TOKENS_BY_STATEMENT
 
 
-async def test_write_after_an_idle_time_meets_the_current_catalog(trio: ThreeNodeCluster) -> None:
+@pytest.mark.parametrize("is_frequent", [False, True])
+async def test_write_meets_a_new_rule_at_once_or_after_an_idle_time(trio: ThreeNodeCluster, is_frequent: bool) -> None:
     trio.run(SCHEMA)
     direct = await trio.connect(trio.servers[0].port)
     proxied = await trio.connect()
     write = "insert into auto.plain values (1)"
-    assert await proxied.send(write) == await direct.send(write)
+    count = 60 if is_frequent else 1
+    for _ in range(count):
+        assert await proxied.send(write) == await direct.send(write)
     trio.run("create rule answers as on insert to auto.plain do also select 7")
     (session,) = trio.proxy._sessions.values()
-    await until(lambda: session.link.catalog.is_overdue(time.monotonic()))
+    await until(lambda: not is_frequent or session.link.catalog.is_overdue(time.monotonic()))
     assert await proxied.send(write) == await direct.send(write)
-    assert trio.proxy.endpoints[EndpointKind.WRITE].commit_tracker.commits == 1
+    assert trio.proxy.endpoints[EndpointKind.WRITE].commit_tracker.commits == count
 
 
 async def test_write_whose_catalog_check_loses_its_server_runs_on_the_next_primary(pair: Pair) -> None:
@@ -126,6 +129,20 @@ async def test_write_whose_catalog_check_loses_its_server_runs_on_the_next_prima
             locking.close()
         assert (await writing).rowcount == 1
         assert await fetch(client, "select count(*) from first") == 1
+
+
+async def test_write_that_is_only_being_prepared_is_prepared_on_the_next_primary(pair: Pair) -> None:
+    async with await pair.cluster.connect() as client:
+        await client.execute("create table prepared (n int)")
+        await until(lambda: bool(pair.n2.query("select 1 from pg_class where relname = 'prepared'", "app")))
+        with pair.n1.session("app") as locking:
+            locking.execute("begin; lock prepared in share mode")
+            writing = asyncio.create_task(client.execute("insert into prepared values (%s)", (1,), prepare=True))
+            await until(lambda: bool(pair.n1.query("select 1 from pg_locks where not granted")))
+            await pair.fail_over()
+            locking.close()
+        assert (await writing).rowcount == 1
+        assert await fetch(client, "select count(*) from prepared") == 1
 
 
 async def test_repeated_executions_in_one_batch_share_a_token(trio: ThreeNodeCluster) -> None:

@@ -22,6 +22,7 @@ cdef class CatalogCheckSchedule:
     cdef double _halved_s
 
     cpdef bint is_overdue(self, double now_s) except -1
+    cpdef bint must_precede_write(self, double now_s, bytes query) except -1
 
 
 @cython.final

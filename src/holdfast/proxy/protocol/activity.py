@@ -17,7 +17,8 @@ from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, Object
 
 CHECKS_PER_S: Final = 20
 CHECKS_BURST: Final = 200
-_HALF_LIFE_S: Final = 5
+_HALF_LIFE_S: Final = 20
+"""A statement is then frequent from 2.5 executions a second, so that its checks cost no more than the periodic ones."""
 _HALVED: Final = bytes(count // 2 for count in range(256))
 
 # C constants in the compiled module, hence without annotations.
@@ -59,6 +60,17 @@ class CatalogCheckSchedule:
     def is_overdue(self, now_s: float) -> bool:
         """Return whether the periodic check has been missed, as before the first transaction or after an idle time."""
         return now_s >= self.due_s + self.interval_s
+
+    def must_precede_write(self, now_s: float, query: bytes) -> bool:
+        """Return whether a write outside a block waits for a check. ``query`` is its text if it is a simple query.
+
+        Without RETURNING, such a query returns the rows of a rule's SELECT, which the extended protocol discards.
+        """
+        if self.is_overdue(now_s):
+            return True
+        if not query or now_s < self.budget_available_s or self.counts[headers.hash_shape(query, 0)] >= _FREQUENT:
+            return False
+        return query.lower().find(b"returning") < 0
 
     def record_sequence_read(self) -> None:
         self.reads_sequences = True

@@ -92,6 +92,7 @@ cdef class FastPath(QueuedSession):
 
     @cython.locals(is_guarded=bint)
     cdef bint _needs_general_path(self) except -1
+    cdef bint _needs_catalog(self, double now_s) except -1
 
     @cython.locals(batch=FastBatch, pool_handle=PoolHandle, permit=Permit, admission=AdmissionBase, data=bytes)
     cdef bint _send(self, ServerConnectionBase server, bint is_idle, double now_s) except -1

@@ -310,8 +310,7 @@ class FastPath(QueuedSession):
         text = batch.data if batch.is_simple else batch.sql
         self._statement_hash = self._throttle.hash_statement(text, 5 * batch.is_simple, self._permits.usage)
         is_idle = self._exchange.replies.queue.status == _IDLE
-        needs_catalog = is_idle and self._links.current.catalog.is_overdue(now_s) and self._commit_tracker.is_enabled
-        if (needs_catalog and batch.may_write()) or self._needs_general_path():
+        if (is_idle and batch.may_write() and self._needs_catalog(now_s)) or self._needs_general_path():
             batch.reset()
             return False
         self._timer.request = data
@@ -352,6 +351,11 @@ class FastPath(QueuedSession):
             self._links.attach_fast(pool_handle, server, self._session, self)
         batch.reset()
         return False
+
+    def _needs_catalog(self, now_s: float) -> bool:
+        batch = self._exchange.fast_batch
+        query = batch.get_text() if batch.is_simple else b""
+        return self._commit_tracker.is_enabled and self._links.current.catalog.must_precede_write(now_s, query)
 
     def _needs_admission_first(self, pool_handle: PoolHandle) -> bool:
         """Return whether a connection opened now might stay unused because admission is not granted."""

@@ -111,14 +111,16 @@ class StateCheck:
         return Wait(release)
 
     def await_catalog(self, request: Request) -> Decision:
-        """Hold a write outside a block for an overdue catalog check, on which its commit token depends."""
+        """Hold a write outside a block for a catalog check, on whose result its commit token depends."""
         link = self._links.current
         server = link.server
         may_need_token = self._links.endpoint.commit_tracker.is_enabled and self._exchange.queue.is_idle
         if server is None or link.routed or self._has_checked_catalog or not may_need_token:
             return None
         text = request.sql or b""
-        if not (link.catalog.is_overdue(time.monotonic()) and choose_token_form(text, False, NO_HAZARDS)):
+        if not choose_token_form(text, False, NO_HAZARDS):
+            return None
+        if not link.catalog.must_precede_write(time.monotonic(), text if request.kind == m.QUERY else b""):
             return None
 
         def check(server: ServerConnection) -> InspectionSteps:
