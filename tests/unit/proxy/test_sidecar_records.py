@@ -14,9 +14,11 @@ from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import DcsEntry, KeyDeleted, KeyPut, WatchResync
+from holdfast.features.backup.configuration_recorder import _select_value
 from holdfast.proxy.admission.quarantine import Quarantine
 from holdfast.proxy.admission.quarantine_records import QuarantineRecords
 from holdfast_lab.memory_dcs import MemoryDcs
+from tests.unit.agent.test_operator_requests import stale_control
 
 KEYS = DcsKeys("main")
 QUERY = QuarantinedQuery("q", "SELECT", (1,), QuarantineState.PROBATION, "quarantine.crashed", 1, 1, 2.0)
@@ -37,6 +39,23 @@ async def test_quarantine_applies_only_to_its_instances_and_lifts_no_ban(scope: 
     for change in (KeyPut(DcsEntry(own_key, QUERY.to_json(), 6)), KeyDeleted(own_key, 7)):
         records.apply_dcs_change(change, quarantine)
         assert [entry["state"] for entry in quarantine.status()] == ["refused"]
+
+
+async def test_unreadable_record_of_a_sidecar_does_not_prevent_a_release() -> None:
+    dcs = MemoryDcs("main")
+    await dcs.put(KEYS.quarantined_query("app@q"), b"{")
+    await dcs.put(KEYS.quarantined_query("q"), QUERY.to_json())
+    done, message = await stale_control(dcs, "n1").review_quarantined_query({"query": "q", "decision": "release"})
+    assert not done
+    assert "cannot be read" in message
+    entry = await dcs.get(KEYS.quarantined_query("q"))
+    assert entry is not None
+    assert QuarantinedQuery.from_json(entry.value).state is QuarantineState.RELEASED
+
+
+def test_permanent_record_of_a_sidecar_is_not_backed_up() -> None:
+    ban = replace(QUERY, state=QuarantineState.REFUSED, rule="quarantine.operator").to_json()
+    assert [_select_value(KEYS, KEYS.quarantined_query(name), ban) for name in ("q", "app@q")] == [ban, None]
 
 
 async def test_hold_is_answered_only_for_the_sidecar_itself() -> None:
