@@ -8,16 +8,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import aiohttp
 import structlog
 
 from holdfast.core.config.timeouts import LOST_PROXY_S
-from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends
 from holdfast.proxy.pool.server_connection import open_backends
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.router import Routing
 from holdfast.system import pacing, schedule
-from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -38,16 +37,14 @@ async def report_backends(get_cluster: Callable[[], tuple[Routing, str]]) -> Non
     """Report until cancelled. ``get_cluster`` returns the served cluster's routing, and the process's secret there."""
     while True:
         routing, secret = get_cluster()
-        tls = routing.agent_tls
         sent: dict[str, _SentReport] = {}
-        timeout = aiohttp.ClientTimeout(LOST_PROXY_S / 2)
-        async with create_session(tls, timeout) as session, asyncio.TaskGroup() as requests:
-            while get_cluster()[0] is routing and routing.agent_tls == tls:
+        async with asyncio.TaskGroup() as requests:
+            while get_cluster()[0] is routing:
                 for server, url in routing.get_agent_urls_by_server().items():
                     pids = frozenset(open_backends.get(server, {}).values())
-                    if pids and routing.agent_token.headers and _is_due(sent.get(url), pids):
+                    if pids and routing.agents.token.headers and _is_due(sent.get(url), pids):
                         sent[url] = _SentReport(pids)
-                        requests.create_task(_send(session, routing, url, secret, sent[url]))
+                        requests.create_task(_send(routing, url, secret, sent[url]))
                 await schedule.delay(BACKEND_REPORT_DELAY_S)
                 await pacing.wait_if_idle()
 
@@ -58,13 +55,11 @@ def _is_due(last: _SentReport | None, pids: frozenset[int]) -> bool:
     return last.repeat_at_s != math.inf and (not pids <= last.pids or time.monotonic() >= last.repeat_at_s)
 
 
-async def _send(session: aiohttp.ClientSession, routing: Routing, url: str, secret: str, sent: _SentReport) -> None:
-    body = ProxyBackends(secret=secret, pids=sent.pids).model_dump(mode="json")
-    headers = routing.agent_token.headers
+async def _send(routing: Routing, url: str, secret: str, sent: _SentReport) -> None:
+    body = ProxyBackends(secret=secret, pids=sent.pids).model_dump_json().encode()
     try:
-        async with session.post(build_api_url(url, PROXY_BACKENDS_PATH), json=body, headers=headers) as response:
-            await response.read()
-            response.raise_for_status()
-    except (aiohttp.ClientError, OSError) as error:
+        async with Wait.fixed(LOST_PROXY_S / 2):
+            await routing.agents.fetch(url, PROXY_BACKENDS_PATH, body)
+    except REQUEST_ERRORS as error:
         log.debug("backends.not_reported", agent=url, reason=str(error) or "timeout")
     sent.repeat_at_s = time.monotonic() + BACKEND_REPORT_INTERVAL_S

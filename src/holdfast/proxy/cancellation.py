@@ -14,22 +14,19 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-import aiohttp
 import structlog
-from pydantic import ValidationError
 
 from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.backend_waits import BACKEND_WAITS_PATH, BackendWait, BackendWaits, classify_wait
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError, log_in
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.session import Session
 from holdfast.system import schedule
-from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
@@ -61,7 +58,6 @@ class BackendWaitSampler:
         self._lock = asyncio.Lock()
         self._requests = 0
         self._last: tuple[int, ServerTarget, BackendWaits | None] | None = None
-        self._http_session: aiohttp.ClientSession | None = None
 
     async def sample(self, server: ServerConnection) -> BackendWait | None:
         """Return the backend's wait at some time after this call, or None if the agent does not answer."""
@@ -73,24 +69,12 @@ class BackendWaitSampler:
             sample = self._last[2]
         return None if sample is None else sample.waits.get(server.process_id, BackendWait.OTHER)
 
-    async def close(self) -> None:
-        if self._http_session is not None:
-            await self._http_session.close()
-
     async def _fetch(self, target: ServerTarget) -> BackendWaits | None:
-        if self._http_session is None:
-            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        token = self._routing.agent_token
-        url = build_api_url(target.api_url, BACKEND_WAITS_PATH)
         try:
-            async with (
-                Wait(ProxyTimeouts.cancel_sample_timeout_ms / 1000),
-                self._http_session.get(url, headers=token.headers) as response,
-            ):
-                token.record_response(response.status)
-                response.raise_for_status()
-                return BackendWaits.model_validate_json(await response.read())
-        except (aiohttp.ClientError, OSError, ValidationError) as error:
+            async with Wait(ProxyTimeouts.cancel_sample_timeout_ms / 1000):
+                body = await self._routing.agents.fetch(target.api_url, BACKEND_WAITS_PATH)
+            return BackendWaits.model_validate_json(body)
+        except REQUEST_ERRORS as error:
             log.info("cancel.agent_unavailable", node=target.node, reason=str(error) or "timeout")
             return None
 

@@ -55,7 +55,7 @@ class ProxyRehearsals:
             name = record.member.node
             host = record.postgres_host
             port = record.postgres_port
-            yield plan_agent(record, routing.agent_tls, uses, record)
+            yield plan_agent(record, routing.agents.tls, uses, record)
             if name in self._refused_addresses:
                 yield self._plan_admission(record, uses)
             yield Rehearsal(
@@ -73,7 +73,7 @@ class ProxyRehearsals:
         name = record.member.node
 
         async def attempt(is_thorough: bool) -> None:
-            await plan_agent(record, self._routing.agent_tls, uses, record).attempt(is_thorough)
+            await plan_agent(record, self._routing.agents.tls, uses, record).attempt(is_thorough)
             if address := self._refused_addresses.get(name):
                 raise ConfigurationError(f'no rule in pg_hba.conf admits an application from host "{address}"')
 
@@ -96,7 +96,7 @@ class ProxyRehearsals:
     def _list_token_uses(self) -> Iterator[TokenUse]:
         proxy = self._get_settings().proxy
         path = "/live" if proxy.agent_token_file is None else "/topology"
-        yield TokenUse("proxy.agent_token_file", self._routing.agent_token.tokens, "GET", path)
+        yield TokenUse("proxy.agent_token_file", self._routing.agents.token.tokens, "GET", path)
         if proxy.auth_token_file is not None:
             # This role cannot log in, so the response contains no secret.
             path = f"{ROLE_PATH}?name=pg_monitor"

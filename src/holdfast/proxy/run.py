@@ -181,7 +181,13 @@ class Proxy:
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
         rehearsals = ProxyRehearsals(self.routing, dcs, lambda: self.settings, self._home._read_settings)
-        self._rehearsals = RehearsalScheduler(rehearsals.plan, list_files(settings), self._address.publish_failures)
+        # Each connection costs its target a TLS handshake, and there can be any number of sidecars.
+        self._rehearsals = RehearsalScheduler(
+            rehearsals.plan,
+            list_files(settings),
+            self._address.publish_failures,
+            is_sparse=bool(settings.proxy.sidecar),
+        )
         # One process of a service rehearses. A proxy without a configuration file is no service.
         self._rehearses: bool = home._rehearses if home else read_settings is not None and self.group.number <= 1
         self.admin_console = AdminConsole(self._build_view(), self.group.supervisor)
@@ -480,8 +486,6 @@ class Proxy:
             endpoint.login_verifier.close()
             await endpoint.auth_query.close()
         await cancel_and_wait(*self._cancel_tasks)
-        await self._backend_waits.close()
-        await self._local_sockets.close()
         await _cancel_task(self._watch_task)
         await _cancel_task(self._close_idle_task)
         await self._holds.close()
@@ -499,6 +503,7 @@ class Proxy:
             self._impact.commit_gap.report(is_final=True)
             await self._event_log.flush()
         self._service_tasks.clear()
+        await self.routing.agents.close()
         await self.observer.close()
 
     def _accept_client(self, endpoint_kind: EndpointKind, sock: socket.socket) -> None:
@@ -810,10 +815,10 @@ class Proxy:
         server_tls = ServerTls.from_settings(proxy)
         path = proxy.auth_token_file
         auth_tokens = Tokens() if path is None else Tokens.from_file(path, "proxy.auth_token_file")
-        self.routing.agent_token = AgentToken(proxy.agent_token_file)
+        self.routing.agents.token = AgentToken(proxy.agent_token_file)
         self.routing.auth_tokens = auth_tokens
-        self.routing.agent_token.log_findings()
-        self.routing.agent_tls = settings.tls
+        self.routing.agents.token.log_findings()
+        self.routing.agents.tls = settings.tls
         self.settings = settings
         self.tls = tls
         self.uses_trust_auth = proxy.auth_type == "trust"
@@ -868,7 +873,7 @@ class Proxy:
         cluster_state = self.routing.cluster_state
         primary = self.routing.get_primary()
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
-        findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
+        findings = self.services.findings + self.routing.agents.token.findings + check_certificates(self.settings.tls)
         findings += self.admin_console.proxy.reload_findings
         findings += self.routing.list_findings()
         findings += check_login_certificate(self.settings.proxy.server_tls_cert_file)

@@ -204,10 +204,7 @@ async def test_slow_agent_gets_more_time_for_each_retry(agent: AgentRoute, monke
 
     monkeypatch.setattr(agent.reader, "read", read_slowly)
     client = RoleLookupClient(proxy.routing)
-    try:
-        assert await client.fetch("newcomer", "auth", 100, retry=True) == role
-    finally:
-        await client.close()
+    assert await client.fetch("newcomer", "auth", 100, retry=True) == role
 
 
 @pytest.mark.parametrize("read", [False, True])

@@ -41,6 +41,15 @@ async def test_sound_path_is_tried_at_a_low_rate() -> None:
 
 
 @in_simulated_time
+async def test_sparse_scheduler_repeats_only_a_failing_path_often() -> None:
+    for error, counts in ((None, range(2, 3)), ("refused", range(300, 500))):
+        target = Target(error)
+        async with running(RehearsalScheduler(target.plan.copy, is_sparse=True).run()):
+            await asyncio.sleep(600)
+        assert len(target.attempts) in counts
+
+
+@in_simulated_time
 async def test_changed_secret_is_tried_within_seconds(tmp_path: Path) -> None:
     target = Target()
     async with running(RehearsalScheduler(lambda: target.plan, [tmp_path / "secret"]).run()):

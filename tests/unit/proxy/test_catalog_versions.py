@@ -9,11 +9,14 @@ from unittest import mock
 
 from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION
 from holdfast.proxy.endpoint.catalog_versions import CatalogVersionClient
+from holdfast.proxy.routing.router import Routing
+from holdfast.system.security.tokens import Tokens
 from holdfast.system.waiting import Wait
 
 
 async def test_new_primary_gets_no_extra_time_for_its_login() -> None:
-    routing: Any = SimpleNamespace(agent_token=SimpleNamespace(headers={"Authorization": "x"}), agent_tls=None)
+    routing = Routing("main")
+    routing.agents.token.tokens = Tokens("x")
     client = CatalogVersionClient(routing)
     with socket.socket() as refusing, mock.patch.object(Wait, "fixed", wraps=Wait.fixed) as fixed:
         refusing.bind(("127.0.0.1", 0))
@@ -24,4 +27,5 @@ async def test_new_primary_gets_no_extra_time_for_its_login() -> None:
             assert answer is not None
             assert await answer == UNKNOWN_CATALOG_VERSION
     await client.close()
-    assert fixed.call_args_list == [mock.call(2.0), mock.call(0.5)]
+    await routing.agents.close()
+    assert fixed.call_args_list == [mock.call(2.0)]

@@ -31,4 +31,4 @@ async def test_request_to_a_silent_primary_ends_when_its_failover_begins() -> No
             routing.apply(KeyPut(DcsEntry(KEYS.cluster_state, make_state().open_epoch().to_json(), 3)))
             with pytest.raises(RoleLookupError, match="being replaced"):
                 await lookup
-        await client.close()
+        await routing.agents.close()

@@ -75,6 +75,7 @@ class RehearsalScheduler:
 
     A change of one of ``files`` makes all rehearsals due, with their expensive steps.
     ``publish`` receives the current failures. Both functions are called often, and must not perform I/O.
+    With ``is_sparse``, a rehearsal that succeeds is repeated only with its expensive steps.
     """
 
     def __init__(
@@ -82,7 +83,10 @@ class RehearsalScheduler:
         plan: Callable[[], Iterable[Rehearsal]],
         files: Iterable[Path] = (),
         publish: Callable[[tuple[RehearsalFailure, ...]], None] = lambda failures: None,
+        *,
+        is_sparse: bool = False,
     ) -> None:
+        self._is_sparse = is_sparse
         self._publish = publish
         self._plan = plan
         self._versions = {path: read_version(path) for path in files}
@@ -102,7 +106,7 @@ class RehearsalScheduler:
                 self._publish(self.list_failures())
                 for progress in self._progress.values():
                     if progress.due_s <= _now_s() and (progress.task is None or progress.task.done()):
-                        progress.task = group.create_task(_rehearse(progress))
+                        progress.task = group.create_task(_rehearse(progress, self._is_sparse))
                 if any(progress.failing_since_s < math.inf for progress in self._progress.values()):
                     await schedule.delay(RehearsalTimeouts.retry_interval_ms / 1000)
                 else:
@@ -135,13 +139,13 @@ def _now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def _rehearse(progress: _Progress) -> None:
+async def _rehearse(progress: _Progress, is_sparse: bool) -> None:
     rehearsal = progress.rehearsal
     started_s = _now_s()
     is_thorough = started_s >= progress.thorough_due_s
     if is_thorough:
         progress.thorough_due_s = started_s + RehearsalTimeouts.thorough_interval_ms / 1000
-    progress.due_s = started_s + RehearsalTimeouts.interval_ms / 1000
+    progress.due_s = progress.thorough_due_s if is_sparse else started_s + RehearsalTimeouts.interval_ms / 1000
     try:
         async with Wait(RehearsalTimeouts.response_timeout_ms / 1000):
             error = await _find_error(rehearsal, is_thorough)

@@ -392,6 +392,8 @@ class ProxyTimeouts:
     """Timeout of a request for the outcome of tracked commits. A retry makes a slow agent read the WAL again."""
     activity_interval_ms: ClassVar[int] = 400
     """Interval at which a proxy with traffic samples the load of its servers."""
+    unused_activity_interval_ms: ClassVar[int] = 1900
+    """The same while none of its transactions is running at those times. An agent keeps a report for longer."""
     saturated_activity_interval_ms: ClassVar[int] = 150
     """The same while something is throttled, or expensive statements saturate a server."""
     burst_activity_interval_ms: ClassVar[int] = 20

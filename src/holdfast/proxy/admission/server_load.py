@@ -5,23 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from dataclasses import asdict
 from typing import Final
 
-import aiohttp
 import structlog
 
-from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.deadline import Backoff
-from holdfast.core.model.errors import HoldfastError, IncompatibleVersionError
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.sampling import PRIMARY
 from holdfast.proxy.admission.throttle import Throttle
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.router import Routing
 from holdfast.system import pacing, schedule
-from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
@@ -35,21 +33,19 @@ async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_
     timeout = Backoff(timeout_ms / 1000)
     while True:
         await admission.ramp_active.wait()
-        async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session:
-            while admission.ramp_active.is_set():
-                with contextlib.suppress(TimeoutError):
-                    async with Wait(timeout):
-                        await _poll_load(session, admission, routing)
-                await schedule.delay(POLL_INTERVAL_S)
+        with contextlib.suppress(TimeoutError):
+            async with Wait(timeout):
+                await _poll_load(admission, routing)
+        await schedule.delay(POLL_INTERVAL_S)
 
 
-async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routing: Routing) -> None:
+async def _poll_load(admission: Admission, routing: Routing) -> None:
     primary = routing.get_primary()
     if primary is None or not primary.api_url:
         return
     try:
-        report = await AgentClient(session, primary.api_url, routing.agent_token.headers).fetch_report()
-    except (AgentUnavailableError, IncompatibleVersionError) as error:
+        report = NodeReport.from_json((await routing.agents.request(primary.api_url, "/node")).body)
+    except (*REQUEST_ERRORS, StoredStateError) as error:
         log.debug("load.poll_failed", node=primary.node, reason=str(error))
         return
     if report.health is not None and report.health.load is not None:
@@ -68,7 +64,7 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
     async def sample(server: str, url: str) -> None:
         epoch = admission.epoch
         requested_ms = time.monotonic() * 1000
-        activity = await _fetch_activity(session, throttle.build_report(server), routing, url)
+        activity = await _fetch_activity(throttle.build_report(server), routing, url)
         pending.discard(server)
         if activity is None:
             throttle.forget_server(server)
@@ -77,13 +73,13 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
             throttle.restrict_writes(activity.write_restriction, epoch)
         throttle.update(activity, server, requested_ms)
 
-    async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session, asyncio.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks:
         while True:
             has_traffic = limiter.in_flight or limiter.completed != completed or throttle.routed_sessions
-            completed = limiter.completed
             if has_traffic or throttle.has_limits or throttle.write_restriction is not None:
                 for server, url in _find_agents(throttle, routing, is_write_port=is_write_port).items():
-                    if server not in pending:
+                    if server not in pending and throttle.needs_sample(server):
+                        completed = limiter.completed
                         pending.add(server)
                         tasks.create_task(sample(server, url))
             throttle.update(None)
@@ -119,17 +115,13 @@ async def _pause(throttle: Throttle) -> None:
                     return
 
 
-async def _fetch_activity(
-    session: aiohttp.ClientSession, report: ThrottleReport, routing: Routing, url: str
-) -> ServerActivity | None:
-    if not url or not routing.agent_token.headers:
+async def _fetch_activity(report: ThrottleReport, routing: Routing, url: str) -> ServerActivity | None:
+    if not url or not routing.agents.token.headers:
         return None
-    client = AgentClient(session, url, routing.agent_token.headers)
-    timeout_ms = ProxyTimeouts.activity_timeout_ms // 2
     try:
-        return await client.call(
-            "POST", ACTIVITY_PATH, ServerActivity.from_json, HoldfastError, timeout_ms, body=asdict(report)
-        )
-    except HoldfastError as error:
-        log.debug("activity.poll_failed", url=url, reason=str(error))
+        async with Wait(ProxyTimeouts.activity_timeout_ms / 2000):
+            body = await routing.agents.fetch(url, ACTIVITY_PATH, report.to_json())
+        return ServerActivity.from_json(body)
+    except (*REQUEST_ERRORS, StoredStateError) as error:
+        log.debug("activity.poll_failed", url=url, reason=str(error) or "timeout")
         return None

@@ -139,6 +139,17 @@ class Throttle:
             for server in self._sampler.servers.values()
         )
 
+    def needs_sample(self, name: str) -> bool:
+        """Return False if a sample of the server could show nothing that matters yet, as for most of many proxies.
+
+        Load is attributed only to running statements, and a report counts only while some proxy throttles.
+        """
+        server = self._sampler.servers.get(name)
+        if server is None or self.needs_frequent_samples or self.write_restriction is not None or self.is_using(name):
+            return True
+        is_throttling = any(report.throttled_load or report.queries for report in server.activity.reports)
+        return is_throttling or _now_ms() - server.sampled_ms >= ProxyTimeouts.unused_activity_interval_ms
+
     @property
     def write_restriction(self) -> WriteRestriction | None:
         """The restriction that the current primary's agent asks for. It lapses if the agent stops responding."""

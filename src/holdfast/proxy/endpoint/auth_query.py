@@ -150,7 +150,6 @@ class AuthQueryRunner:
 
     async def close(self) -> None:
         await cancel_and_wait(*(task for _, task in self._confirmations.values()))
-        await self.agents.close()
 
     async def refresh_user(self, name: str, login_steps: LoginSteps, *, uses_cache: bool = True) -> LookupResult:
         """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""

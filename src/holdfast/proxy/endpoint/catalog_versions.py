@@ -9,27 +9,22 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import urlencode
 
-import aiohttp
 import structlog
-from pydantic import ValidationError
 
 from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
-from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.catalog_version import (
     CATALOG_RELEASE_PATH,
     CATALOG_VERSION_PATH,
     UNKNOWN_CATALOG_VERSION,
     CatalogVersion,
 )
-from holdfast.core.model.errors import ConfigurationError
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
-_REQUEST_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError, ValidationError, ConfigurationError)
 _SOURCES_MAX: Final = 1000
 _LONGEST_WAIT_FACTOR: Final = 4
 """Multiple of ``catalog_version_timeout_ms`` for which a client waits at most."""
@@ -40,6 +35,7 @@ class _Source:
     """One database on one server."""
 
     url: str
+    database: str
     answers: list[asyncio.Future[CatalogVersion]] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
     retry_at_s: float = 0.0
@@ -51,9 +47,9 @@ class _Source:
         timeout_s = ProxyTimeouts.catalog_version_timeout_ms / 1000
         if self.is_failing:  # no client waits
             return Wait(_LONGEST_WAIT_FACTOR**2 * timeout_s)
-        if time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s:  # the wait extends the outage
-            return Wait.fixed(timeout_s)
-        if time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000:  # the agent must log in
+        is_outage = time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s  # which the wait extends
+        needs_login = time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000
+        if needs_login and not is_outage:
             return Wait.fixed(_LONGEST_WAIT_FACTOR * timeout_s)
         return Wait(timeout_s, max_factor=_LONGEST_WAIT_FACTOR)
 
@@ -66,12 +62,11 @@ class CatalogVersionClient:
         self._sources: dict[tuple[str, str], _Source] = {}
         self._primary_epoch = 0
         self._promotion_seen_s = -math.inf
-        self._http_session: aiohttp.ClientSession | None = None
 
     def request(self, target: ServerTarget, database: str) -> asyncio.Future[CatalogVersion] | None:
         """Return a future for a version that is sampled after this call, or None if it is not worth waiting for."""
         # A name that is not ASCII has no known encoding.
-        if target.is_remote or not (target.api_url and database.isascii() and self._routing.agent_token.headers):
+        if target.is_remote or not (target.api_url and database.isascii() and self._routing.agents.token.headers):
             return None
         if target.is_primary and target.epoch != self._primary_epoch:
             if self._primary_epoch:
@@ -89,34 +84,22 @@ class CatalogVersionClient:
 
     async def release(self, target: ServerTarget, database: str) -> None:
         """Ask the agent to leave a database, or all if the name is empty. Failures are ignored."""
-        url = _build_url(target, CATALOG_RELEASE_PATH, database)
         try:
-            async with (
-                Wait(ProxyTimeouts.catalog_release_timeout_ms / 1000),
-                self._get_http_session().post(url, headers=self._routing.agent_token.headers) as response,
-            ):
-                await response.read()
-        except _REQUEST_ERRORS as error:
+            async with Wait(ProxyTimeouts.catalog_release_timeout_ms / 1000):
+                await self._routing.agents.request(target.api_url, _add_query(CATALOG_RELEASE_PATH, database), b"")
+        except REQUEST_ERRORS as error:
             log.debug("catalog.release_failed", node=target.node, reason=str(error) or "timeout")
 
     async def close(self) -> None:
         await cancel_and_wait(*(source.task for source in self._sources.values()))
-        if self._http_session is not None:
-            await self._http_session.close()
-            self._http_session = None
 
     def _get_source(self, target: ServerTarget, database: str) -> _Source:
         key = target.api_url, database
         if key not in self._sources:
             if len(self._sources) >= _SOURCES_MAX:
                 self._sources = {other: source for other, source in self._sources.items() if source.task}
-            self._sources[key] = _Source(_build_url(target, CATALOG_VERSION_PATH, database))
+            self._sources[key] = _Source(target.api_url, database)
         return self._sources[key]
-
-    def _get_http_session(self) -> aiohttp.ClientSession:
-        if self._http_session is None:
-            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        return self._http_session
 
     async def _run(self, source: _Source) -> None:
         try:
@@ -133,13 +116,10 @@ class CatalogVersionClient:
 
     async def _fetch(self, source: _Source) -> CatalogVersion:
         try:
-            async with (
-                source.begin_wait(self._promotion_seen_s),
-                self._get_http_session().get(source.url, headers=self._routing.agent_token.headers) as response,
-            ):
-                response.raise_for_status()
-                version = CatalogVersion.model_validate_json(await response.read())
-        except _REQUEST_ERRORS as error:
+            async with source.begin_wait(self._promotion_seen_s):
+                body = await self._routing.agents.fetch(source.url, _add_query(CATALOG_VERSION_PATH, source.database))
+            version = CatalogVersion.model_validate_json(body)
+        except REQUEST_ERRORS as error:
             if not source.is_failing:
                 log.info("catalog.version_unavailable", url=source.url, reason=str(error) or "timeout")
             source.is_failing = True
@@ -149,8 +129,8 @@ class CatalogVersionClient:
         return version
 
 
-def _build_url(target: ServerTarget, path: str, database: str) -> str:
-    return f"{build_api_url(target.api_url, path)}?{urlencode({'database': database})}"
+def _add_query(path: str, database: str) -> str:
+    return f"{path}?{urlencode({'database': database})}"
 
 
 def _answer(source: _Source, count: int, version: CatalogVersion) -> None:

@@ -13,11 +13,9 @@ import math
 import time
 from collections.abc import Sized
 
-import aiohttp
 import structlog
 
 from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.commit_token import (
     MAX_TOKEN_QUERIES,
     TokenQuery,
@@ -31,10 +29,11 @@ from holdfast.core.model.proxy_status import CommitTrackingStatus
 from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.reads.wal_sources import AgentSampleError, AgentWalSource
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system import pacing, schedule
-from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -53,11 +52,10 @@ class CommitTracker(TokenSource):
         """Monotonic time at which `follow_wal` last found the primary running; infinite if it never has."""
         self._pending_lookups: _PendingLookups = {}
         self._lookup_task: asyncio.Task[None] | None = None
-        self._http_session: aiohttp.ClientSession | None = None
 
     def apply_policy(self) -> None:
         """Enable tracking if the policy asks for it and the proxy has the credential with which to resolve tokens."""
-        self.is_enabled = self.routing.policy.commit_tracking and bool(self.routing.agent_token.headers)
+        self.is_enabled = self.routing.policy.commit_tracking and bool(self.routing.agents.token.headers)
 
     async def resolve_outcome(self, token: CommitToken, timeout_ms: int) -> TransactionOutcome:
         """Return COMMITTED or ABORTED, or UNKNOWN if the WAL is no longer available or the timeout expires."""
@@ -105,9 +103,6 @@ class CommitTracker(TokenSource):
 
     async def close(self) -> None:
         await cancel_and_wait(self._lookup_task)
-        if self._http_session is not None:
-            await self._http_session.close()
-            self._http_session = None
 
     def status(self) -> CommitTrackingStatus:
         return {
@@ -161,35 +156,26 @@ class CommitTracker(TokenSource):
         """Open the connection for the lookups during a promotion, after which the agent is busy."""
 
         async def request() -> None:
-            url = build_api_url(candidate.api_url, "/live")
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                async with self._get_session().get(url, headers=self.routing.agent_token.headers) as response:
-                    await response.read()
+            with contextlib.suppress(*REQUEST_ERRORS):
+                async with Wait.fixed(ProxyTimeouts.outcome_request_timeout_ms / 1000):
+                    await self.routing.agents.request(candidate.api_url, "/live")
 
         await self.routing.run_while(lambda: self.routing.get_candidate() == candidate, request())
 
-    def _get_session(self) -> aiohttp.ClientSession:
-        if self._http_session is None:
-            timeout = aiohttp.ClientTimeout(total=ProxyTimeouts.outcome_request_timeout_ms / 1000)
-            self._http_session = create_session(self.routing.agent_tls, timeout)
-        return self._http_session
-
     async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
         queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
-        url = build_api_url(target.api_url, "/outcomes")
-        headers = self.routing.agent_token.headers
         try:
-            async with self._get_session().post(
-                url, data=serialize_token_queries(queries), headers=headers
-            ) as response:
-                raw = await response.read()
-            self.routing.agent_token.record_response(response.status)
+            async with Wait.fixed(ProxyTimeouts.outcome_request_timeout_ms / 1000):
+                response = await self.routing.agents.request(
+                    target.api_url, "/outcomes", serialize_token_queries(queries)
+                )
+            self.routing.agents.token.record_response(response.status)
             if response.status == 401:  # retrying cannot help, so the clients are not kept waiting
                 reason = "the agent rejected the proxy's token"
                 return tuple(TokenResult(q.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for q in queries)
             if response.status == 200:
-                return parse_token_results(raw)
-            log.debug("outcome.lookup_failed", node=target.node, status=response.status, body=raw[:200])
-        except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
+                return parse_token_results(response.body)
+            log.debug("outcome.lookup_failed", node=target.node, status=response.status, body=response.body[:200])
+        except (*REQUEST_ERRORS, StoredStateError) as error:
             log.debug("outcome.lookup_failed", node=target.node, reason=str(error))
         return ()

@@ -14,18 +14,15 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-import aiohttp
 import structlog
-from pydantic import ValidationError
 
 from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system import schedule
-from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
@@ -86,7 +83,6 @@ class CommitVerifier:
         """The quorum has all WAL that was flushed before this monotonic time."""
         self._is_agent_failing = False
         self._task: asyncio.Task[None] | None = None
-        self._http_session: aiohttp.ClientSession | None = None
 
     def choose_requirement(
         self, server: ServerConnection, flags: int, sent_s: float, is_read: Callable[[], bool]
@@ -136,11 +132,8 @@ class CommitVerifier:
         return progress is not None and progress.epoch == target.epoch
 
     async def close(self) -> None:
-        """Abandon pending verifications and close the connection to the agent."""
+        """Abandon pending verifications."""
         await cancel_and_wait(self._task)
-        if self._http_session is not None:
-            await self._http_session.close()
-            self._http_session = None
 
     async def _run(self, target: ServerTarget) -> None:
         while True:
@@ -166,20 +159,13 @@ class CommitVerifier:
         return bool(batch) and all(entry.decide(None) is None for entry in (*batch, *self._pending))
 
     async def _fetch(self, target: ServerTarget, batch: list[_Verification]) -> ReplicationProgress | None:
-        if self._http_session is None:
-            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         requested_s = time.monotonic()
-        token = self._routing.agent_token
-        url = build_api_url(target.api_url, "/replication")
+        timeout_s = ProxyTimeouts.commit_verification_timeout_ms / 1000
         try:
-            async with (
-                Wait(ProxyTimeouts.commit_verification_timeout_ms / 1000, is_alive=lambda: self._must_wait(batch)),
-                self._http_session.get(url, headers=token.headers) as response,
-            ):
-                token.record_response(response.status)
-                response.raise_for_status()
-                progress = ReplicationProgress.model_validate_json(await response.read())
-        except (aiohttp.ClientError, TimeoutError, OSError, ValidationError) as error:
+            async with Wait(timeout_s, is_alive=lambda: self._must_wait(batch)):
+                body = await self._routing.agents.fetch(target.api_url, "/replication")
+            progress = ReplicationProgress.model_validate_json(body)
+        except REQUEST_ERRORS as error:
             if not self._is_agent_failing:
                 log.warning("commit.verification_failed", node=target.node, reason=str(error) or "timeout")
             self._is_agent_failing = True

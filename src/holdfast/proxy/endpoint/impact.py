@@ -80,6 +80,12 @@ class ImpactCounters:
         return detail if traffic_series is None else {**detail, "traffic": traffic_series.to_detail()}
 
 
+def _count_impact(endpoint: Endpoint) -> int:
+    """Return a number that grows with each of the `ImpactCounters`, which are too costly to build for every sample."""
+    statements = sum(c.held + c.refused + c.unknown + c.rolled_back for c in endpoint.counters.classes.values())
+    return statements + endpoint.replays.results.total() + endpoint.replays.confirmed_commits
+
+
 def _format_counters(counters: ImpactCounters) -> dict[str, JsonValue]:
     return {
         "held": counters.held,
@@ -161,6 +167,7 @@ class ImpactMonitor:
         self._record_impact = record_impact
         self._reported = ImpactCounters()
         self._latest = ImpactCounters()
+        self._total = -1
         self._samples: deque[TrafficSample] = deque(maxlen=SAMPLES_MAX)
         self._began_s: float | None = None
         self._serving_epoch = 0
@@ -198,7 +205,9 @@ class ImpactMonitor:
 
     def sample(self) -> bool:
         """Take a sample. Return whether the counters are unchanged and no statement is held."""
-        current = ImpactCounters.from_endpoints(self._endpoints)
+        total = sum(map(_count_impact, self._endpoints))
+        current = self._latest if total == self._total else ImpactCounters.from_endpoints(self._endpoints)
+        self._total = total
         has_changed = current != self._latest
         if has_changed and self._has_recovered:
             self._report(lead_in_samples=1)  # the new impact may have another cause than the change of primary

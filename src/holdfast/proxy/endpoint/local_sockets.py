@@ -35,9 +35,6 @@ class LocalSockets:
         self._last: tuple[AgentRequest | None, float, ServerSocket] = None, 0.0, ServerSocket()
         """The last request, the monotonic time at which it was sent, and its answer."""
 
-    async def close(self) -> None:
-        await self._agents.close()
-
     async def open(self, target: ServerTarget, user: str, database: str) -> socket.socket | None:
         """Return a connected socket, or None if the login must use TCP. An agent of 0.3.0 lacks the route."""
         url = self._routing.get_agent_urls_by_server().get((target.host, target.port))

@@ -5,17 +5,16 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
+from urllib.parse import urlencode
 
 import aiohttp
 from pydantic import BaseModel, ValidationError
 
 from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system import schedule
-from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
 
 _SLOW_AGENT_DELAY_S: Final = 5.0
@@ -44,7 +43,6 @@ class RoleLookupClient:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._slow_until_s: dict[str, float] = {}
-        self._http_session: aiohttp.ClientSession | None = None
         self._last_role: tuple[bytes, RoleLookup | None] = (b"", None)
         self.last_error = ""
         """The errors of the most recent round of requests, or empty."""
@@ -122,18 +120,7 @@ class RoleLookupClient:
         return response
 
     async def _send(self, url: str, request: AgentRequest, token: str, timeout_s: float) -> tuple[int, bytes]:
-        if self._http_session is None:
-            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        headers = {"Authorization": f"Bearer {token}"}
-        method = "GET" if request.body is None else "POST"
-        body = None if request.body is None else request.body.model_dump(mode="json")
-        url = build_api_url(url, request.path)
-        async with (
-            Wait(timeout_s),
-            self._http_session.request(method, url, params=request.query, json=body, headers=headers) as response,
-        ):
-            return response.status, await response.read()
-
-    async def close(self) -> None:
-        if self._http_session is not None:
-            await self._http_session.close()
+        body = None if request.body is None else request.body.model_dump_json().encode()
+        path = f"{request.path}?{urlencode(request.query)}" if request.query else request.path
+        async with Wait(timeout_s):
+            return await self._routing.agents.request(url, path, body, {"Authorization": f"Bearer {token}"})

@@ -46,10 +46,10 @@ class AgentWalSource:
         """Return whether the agent supplies samples of the target. Call `aclose` in either case."""
         routing = self._routing
         url = next((server.api_url for server in routing.list_servers() if server.is_same(self._target)), "")
-        headers = routing.agent_token.headers
+        headers = routing.agents.token.headers
         if not (url and headers):
             return False
-        self._session = create_session(routing.agent_tls, aiohttp.ClientTimeout())
+        self._session = create_session(routing.agents.tls, aiohttp.ClientTimeout())
         try:
             async with Wait(ProxyTimeouts.lsn_poll_timeout_ms / 1000 + 4 * self._round_trip_s):
                 self._socket = await self._session.ws_connect(build_api_url(url, WAL_SAMPLE_PATH), headers=headers)

@@ -98,15 +98,15 @@ class QuorumLsnSampler:
             self._socket = socket
             return QuorumProgress.model_validate_json(response.data)
         except aiohttp.WSServerHandshakeError as error:
-            self._routing.agent_token.record_response(error.status)
+            self._routing.agents.token.record_response(error.status)
             raise QuorumLsnError(f"The agent of {primary.node} returned status {error.status}.", error.status) from None
         except (aiohttp.ClientError, OSError, ValidationError) as error:
             raise QuorumLsnError(f"The agent of {primary.node} did not answer: {str(error) or 'timeout'}") from error
 
     async def _connect(self, api_url: str) -> aiohttp.ClientWebSocketResponse:
         await self.close()
-        self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
+        self._http_session = create_session(self._routing.agents.tls, aiohttp.ClientTimeout())
         self._url = api_url
         url = build_api_url(api_url, QUORUM_LSN_PATH)
-        headers = self._routing.agent_token.headers
+        headers = self._routing.agents.token.headers
         return await self._http_session.ws_connect(url, headers=headers)

@@ -18,34 +18,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import aiohttp
 import structlog
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.interface import Dcs, DcsLease, KeyPut
+from holdfast.proxy.routing.agent_requests import REQUEST_ERRORS
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
 from holdfast.system import schedule
-from holdfast.system.log_limit import LogRateLimiter
-from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
 CLOCK_DRIFT_FACTOR = 0.98
 """Safety factor for durations measured by another host's clock."""
-_RENEWAL_FRACTION = 0.25
-"""Pause between two renewals, relative to the TTL."""
-_UNUSED_RENEWAL_FRACTION = 0.42
-"""The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
+_RENEWAL_FRACTION = 0.42
+"""Pause between two renewals, relative to the TTL. It ends before the primary's agent would be asked."""
+_URGENT_RENEWAL_FRACTION = 0.25
+"""The same while a proxy with clients has the short lease, or its renewals have been slow."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the primary's agent, relative to ``read_lease_ms``."""
 _MAX_DEFERRAL_S = 30
@@ -110,10 +108,8 @@ class ReadLease:
         self._renewed_until_s = math.inf
         """Expiry according to the last renewal in the DCS."""
         self._lapses = 0
-        self._http_session: aiohttp.ClientSession | None = None
         self._agent_timeout = Backoff(timeouts.read_lease_ms / 1000)
-        """A late response extends nothing, but abandoning the request would cost a slow agent another TLS handshake."""
-        self._log_limit = LogRateLimiter(lines=1)
+        """A late response extends nothing, but further requests would only delay a slow agent more."""
 
     @property
     def lapse_ms(self) -> int | None:
@@ -169,9 +165,11 @@ class ReadLease:
                 self._prefer_long_lease()
             if now_s - due_s > self._timeouts.short_proxy_lease_s / 3:
                 self._slow_until_s = now_s + self._timeouts.slow_renewal_period_s
-            interval_s = record.lease.ttl_s * (_RENEWAL_FRACTION if self._has_clients() else _UNUSED_RENEWAL_FRACTION)
+            may_lapse = now_s < self._slow_until_s or record.lease.ttl_s < self._timeouts.proxy_lease_s
+            is_urgent = may_lapse and self._has_clients()
+            interval_s = record.lease.ttl_s * (_URGENT_RENEWAL_FRACTION if is_urgent else _RENEWAL_FRACTION)
             due_s = now_s
-            if now_s - started_s > record.lease.ttl_s * _RENEWAL_FRACTION:
+            if now_s - started_s > record.lease.ttl_s * _URGENT_RENEWAL_FRACTION:
                 continue  # after a pause, an equally slow renewal could end too late
             due_s += interval_s
             try:
@@ -250,8 +248,6 @@ class ReadLease:
 
     async def close(self) -> None:
         """Revoke the lease, so that a new primary does not wait for a stopped proxy."""
-        if self._http_session is not None:
-            await self._http_session.close()
         for record in filter(None, (self._record, self._replaced)):
             try:
                 async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
@@ -305,19 +301,14 @@ class ReadLease:
             primary = self._routing.get_candidate()  # its agent can answer before its cluster state arrives here
         if primary is None:
             return
-        if self._http_session is None:
-            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         started_s = self.deadline.now_s()
         try:
-            url = build_api_url(primary.api_url, "/fresh")
-            headers = self._routing.agent_token.headers
-            async with Wait(self._agent_timeout), self._http_session.get(url, headers=headers) as response:
-                if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
-                    self._log_limit.write(log.error, "agent.incompatible", error=mismatch)
-                body = await response.json()
+            async with Wait(self._agent_timeout):
+                response = await self._routing.agents.request(primary.api_url, "/fresh")
+            body = json.loads(response.body)
             if primary.is_remote:
                 self._routing.remote_round_trips_s.append(self.deadline.now_s() - started_s)
             if body["epoch"] == primary.epoch and self._routing.find_change_of_primary(primary) is None:
                 self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * int(body["fresh_for_ms"]) / 1000)
-        except (aiohttp.ClientError, TimeoutError, OSError, KeyError, TypeError, ValueError) as error:
+        except (*REQUEST_ERRORS, KeyError, TypeError) as error:
             log.debug("read_lease.unconfirmed", error=str(error))

@@ -13,7 +13,6 @@ from typing import TypeVar
 import structlog
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
-from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, EpochPhase, Member, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
@@ -29,7 +28,7 @@ from holdfast.dcs.interface import (
     WatchResync,
 )
 from holdfast.proxy.net.tls import ServerTls
-from holdfast.proxy.routing.agent_token import AgentToken
+from holdfast.proxy.routing.agent_requests import AgentRequests
 from holdfast.proxy.routing.route_cache import Versioned
 from holdfast.system.resolver import use_published_address
 from holdfast.system.security.tokens import Tokens
@@ -93,8 +92,7 @@ class Routing(Versioned):
         self.cluster_state: ClusterState | None = None
         self.policy = DEFAULT_POLICY
         self.is_policy_unreadable = False
-        self.agent_token = AgentToken()
-        self.agent_tls: TlsSettings | None = None
+        self.agents = AgentRequests()
         self.auth_tokens = Tokens()
         self.is_dcs_connected = False
         self._dcs_lost_s: float | None = None

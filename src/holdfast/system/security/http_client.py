@@ -58,11 +58,16 @@ def refuse_proxy(connection: Connection) -> None:
         raise aiohttp.ClientConnectionError("the server has a proxy's certificate: check which process uses the port")
 
 
-def create_session(tls: TlsSettings | None, timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
-    """Return a session that, with ``tls``, uses only mutual TLS. Raises `ConfigurationError` for unusable files."""
+def create_session(
+    tls: TlsSettings | None, timeout: aiohttp.ClientTimeout, *, max_connections: int = 100
+) -> aiohttp.ClientSession:
+    """Return a session that, with ``tls``, uses only mutual TLS. Raises `ConfigurationError` for unusable files.
+
+    With a ``max_connections`` of 0, requests to a silent server cannot delay those to other servers.
+    """
     # aiohttp's cache would keep the address of a replaced host for ten more seconds.
     if tls is None:
-        connector = _KeepaliveConnector(use_dns_cache=False)
+        connector = _KeepaliveConnector(use_dns_cache=False, limit=max_connections)
     else:
-        connector = _TlsOnlyConnector(use_dns_cache=False, ssl=get_client_context(tls))
+        connector = _TlsOnlyConnector(use_dns_cache=False, limit=max_connections, ssl=get_client_context(tls))
     return aiohttp.ClientSession(connector=connector, timeout=timeout)

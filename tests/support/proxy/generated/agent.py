@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from typing import Self
 
 from holdfast.core.model.commit_token import TokenQuery, TokenResult, parse_token_queries, serialize_token_results
 from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
+from holdfast.proxy.routing.agent_requests import AgentResponse
 from tests.support.proxy.generated.backend import Wait
 from tests.support.proxy.generated.ledger import to_lsn
 from tests.support.proxy.generated.servers import Servers
@@ -22,42 +19,21 @@ _SUFFERING_PROXY = ThrottleReport("other", protected_weight=100, protected_per_s
 """A report that makes the proxy return running reads to the queue."""
 
 
-@dataclass
-class _Response:
-    body: bytes
-    status: int = 200
-
-    async def read(self) -> bytes:
-        return self.body
-
-    def raise_for_status(self) -> None: ...
-
-
 class Agent:
     def __init__(self, servers: Servers) -> None:
         self.write_restriction: WriteRestriction | None = None
         self._servers = servers
         self._network = servers.network
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *error: object) -> None: ...
-
-    async def close(self) -> None: ...
-
-    @asynccontextmanager
-    async def post(self, url: str, headers: object, data: bytes = b"") -> AsyncIterator[_Response]:
+    async def send(self, url: str, path: str, data: bytes | None, headers: object) -> AgentResponse:
         await self._network.sleep(self._network.random.choice((1, 1, 10)))
         primary = self._servers.primary
         if not primary.is_up or f"//{primary.name}" not in url:
             raise ConnectionRefusedError("connection refused")
-        body = self._answer(url.rpartition("/")[2], data)
+        body = self._answer(path.removeprefix("/"), data or b"")
         self._network.log("agent", body.decode())
         await self._network.sleep(self._network.random.choice((1, 1, 10)))
-        yield _Response(body)
-
-    get = post
+        return AgentResponse(200, body)
 
     async def sample_activity(self) -> ServerActivity:
         load = self._network.random.choice((0.2, 3, 3))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import sys
 import traceback
 from collections import Counter
 from dataclasses import dataclass
@@ -20,7 +19,6 @@ from holdfast.proxy.admission.query_limit import ThrottlePermit
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.pool.orphans import _OrphanedStatement
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.system.security.http_client import create_session
 from holdfast_lab.sim.loop import SimulatedLoop
 from tests.support.proxy.generated.network import Link, Network
 from tests.support.proxy.generated.scenario import Scenario
@@ -88,12 +86,12 @@ class Campaign:
             "holdfast.proxy.admission.server_load._fetch_activity": lambda *_: self._scenario.agent.sample_activity(),
             "holdfast.proxy.admission.server_load._poll_load": lambda *_: asyncio.sleep(0),
             "holdfast.proxy.reads.wal_sources.AgentWalSource.connect": lambda _: asyncio.sleep(0, False),
+            "holdfast.proxy.routing.agent_requests.AgentRequests._send": lambda _, *request: self._scenario.agent.send(
+                *request
+            ),
             "asyncio.open_connection": self._open_cancel_stream,
             "secrets.token_bytes": random.randbytes,
         }
-        for name, module in sys.modules.items():
-            if name.startswith("holdfast.proxy") and vars(module).get("create_session") is create_session:
-                replacements[f"{name}.create_session"] = lambda *_: self._scenario.agent
         for name, replacement in replacements.items():
             patch(name, replacement).start()
         for member in (_Future, _OrphanedStatement, Permit, ProxyClient, ServerConnection, ThrottlePermit):
