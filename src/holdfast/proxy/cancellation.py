@@ -72,7 +72,7 @@ class BackendWaitSampler:
     async def _fetch(self, target: ServerTarget) -> BackendWaits | None:
         try:
             async with Wait(ProxyTimeouts.cancel_sample_timeout_ms / 1000):
-                body = await self._routing.agents.fetch(target.api_url, BACKEND_WAITS_PATH)
+                body = await self._routing.agents.fetch(target.api_url, BACKEND_WAITS_PATH, rates_token=True)
             return BackendWaits.model_validate_json(body)
         except REQUEST_ERRORS as error:
             log.info("cancel.agent_unavailable", node=target.node, reason=str(error) or "timeout")

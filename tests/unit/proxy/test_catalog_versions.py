@@ -28,4 +28,4 @@ async def test_new_primary_gets_no_extra_time_for_its_login() -> None:
             assert await answer == UNKNOWN_CATALOG_VERSION
     await client.close()
     await routing.agents.close()
-    assert fixed.call_args_list == [mock.call(2.0)]
+    assert fixed.call_args_list == [mock.call(2.0), mock.call(0.5)]

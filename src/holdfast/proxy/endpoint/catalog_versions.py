@@ -47,9 +47,9 @@ class _Source:
         timeout_s = ProxyTimeouts.catalog_version_timeout_ms / 1000
         if self.is_failing:  # no client waits
             return Wait(_LONGEST_WAIT_FACTOR**2 * timeout_s)
-        is_outage = time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s  # which the wait extends
-        needs_login = time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000
-        if needs_login and not is_outage:
+        if time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s:  # the wait extends the outage
+            return Wait.fixed(timeout_s)
+        if time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000:  # the agent must log in
             return Wait.fixed(_LONGEST_WAIT_FACTOR * timeout_s)
         return Wait(timeout_s, max_factor=_LONGEST_WAIT_FACTOR)
 

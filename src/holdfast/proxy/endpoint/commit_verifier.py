@@ -163,7 +163,7 @@ class CommitVerifier:
         timeout_s = ProxyTimeouts.commit_verification_timeout_ms / 1000
         try:
             async with Wait(timeout_s, is_alive=lambda: self._must_wait(batch)):
-                body = await self._routing.agents.fetch(target.api_url, "/replication")
+                body = await self._routing.agents.fetch(target.api_url, "/replication", rates_token=True)
             progress = ReplicationProgress.model_validate_json(body)
         except REQUEST_ERRORS as error:
             if not self._is_agent_failing:

@@ -17,6 +17,8 @@ from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, Object
 
 CHECKS_PER_S: Final = 20
 CHECKS_BURST: Final = 200
+_RESERVE_S: Final = CHECKS_BURST / CHECKS_PER_S / 2
+"""The part of the budget that only the checks after a transaction may use."""
 _HALF_LIFE_S: Final = 20
 """A statement is then frequent from 2.5 executions a second, so that its checks cost no more than the periodic ones."""
 _HALVED: Final = bytes(count // 2 for count in range(256))
@@ -68,7 +70,9 @@ class CatalogCheckSchedule:
         """
         if self.is_overdue(now_s):
             return True
-        if not query or now_s < self.budget_available_s or self.counts[headers.hash_shape(query, 0)] >= _FREQUENT:
+        if not query or self.counts[headers.hash_shape(query, 0)] >= _FREQUENT:
+            return False
+        if now_s < self.budget_available_s + _RESERVE_S:
             return False
         return query.lower().find(b"returning") < 0
 

@@ -173,9 +173,9 @@ def _list_notices(answers: Iterable[Sequence[bytes]]) -> list[bytes]:
 
 
 def summarize_batch(batch: bytes, prepared: Mapping[bytes, bytes]) -> CodeSummary:
-    """Apply `summarize_messages` to consecutive messages. A batch that only prepares statements runs no code."""
+    """Apply `summarize_messages` to consecutive messages."""
     if all(kind in _PREPARING_MESSAGES for kind, _, _ in iter_messages(batch)):
-        return summarize_texts(())
+        return summarize_texts([b"select"])  # parsing runs only unnamed code, such as the check of a domain
     return summarize_messages((batch[start:end] for _, start, end in iter_messages(batch)), prepared)
 
 

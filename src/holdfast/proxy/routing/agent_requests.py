@@ -53,10 +53,14 @@ class AgentRequests:
             self._sessions[self.tls] = create_session(self.tls, aiohttp.ClientTimeout(), max_connections=0)
         return self._sessions[self.tls]
 
-    async def fetch(self, api_url: str, path: str, body: bytes | None = None) -> bytes:
-        """Return the body of a successful response of a route that needs the token. Raises `REQUEST_ERRORS`."""
+    async def fetch(self, api_url: str, path: str, body: bytes | None = None, *, rates_token: bool = False) -> bytes:
+        """Return the body of a successful response. Raises `REQUEST_ERRORS`.
+
+        With ``rates_token``, the status decides whether the token counts as rejected. Agents can disagree about that.
+        """
         response = await self.request(api_url, path, body)
-        self.token.record_response(response.status)
+        if rates_token:
+            self.token.record_response(response.status)
         if response.status != 200:
             raise aiohttp.ClientError(f"HTTP status {response.status}: {response.body[:200].decode(errors='replace')}")
         return response.body
@@ -70,10 +74,11 @@ class AgentRequests:
         """
         task = asyncio.create_task(self._send(api_url, path, body, headers or self.token.headers))
         try:
-            return await asyncio.shield(task)
+            await asyncio.wait([task])  # since Python 3.14, asyncio.shield logs the error of an abandoned task
         except asyncio.CancelledError:
             self._abandon(task)
             raise
+        return task.result()
 
     async def close(self) -> None:
         await cancel_and_wait(*self._abandoned)

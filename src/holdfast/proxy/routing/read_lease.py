@@ -165,9 +165,7 @@ class ReadLease:
                 self._prefer_long_lease()
             if now_s - due_s > self._timeouts.short_proxy_lease_s / 3:
                 self._slow_until_s = now_s + self._timeouts.slow_renewal_period_s
-            may_lapse = now_s < self._slow_until_s or record.lease.ttl_s < self._timeouts.proxy_lease_s
-            is_urgent = may_lapse and self._has_clients()
-            interval_s = record.lease.ttl_s * (_URGENT_RENEWAL_FRACTION if is_urgent else _RENEWAL_FRACTION)
+            interval_s = self._choose_pause_s(record.lease.ttl_s, now_s - started_s)
             due_s = now_s
             if now_s - started_s > record.lease.ttl_s * _URGENT_RENEWAL_FRACTION:
                 continue  # after a pause, an equally slow renewal could end too late
@@ -178,6 +176,14 @@ class ReadLease:
                         await self._routing.wait_changed()
             except TimeoutError:
                 pass
+
+    def _choose_pause_s(self, ttl_s: int, renewal_s: float) -> float:
+        """Return the pause after a renewal that took ``renewal_s``. The next one may take as long."""
+        if not self._has_clients():
+            return ttl_s * _RENEWAL_FRACTION
+        if ttl_s < self._timeouts.proxy_lease_s or self.deadline.now_s() < self._slow_until_s:
+            return ttl_s * _URGENT_RENEWAL_FRACTION
+        return max(ttl_s * _URGENT_RENEWAL_FRACTION, ttl_s * _RENEWAL_FRACTION - 2 * renewal_s)
 
     @property
     def _long_ttl_s(self) -> int:

@@ -1159,6 +1159,7 @@ class Session:
         """Answer a message that is not sent with ``report``, or with a stale result."""
         queue = self.exchange.queue
         self.rejection = None
+        self._state_check.forget_preparation()
         if self._replay is not None:
             self._replay.interrupt(is_rejection=True)
             return None

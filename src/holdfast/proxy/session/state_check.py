@@ -133,12 +133,16 @@ class StateCheck:
 
         return Wait(begin)
 
+    def forget_preparation(self) -> None:
+        """Record that the statement for which the waits above were made has been sent or rejected."""
+        self._has_agent_left = False
+        self._has_checked_catalog = False
+
     def record_activity(self, kind: int, response: PendingResponse | None, buffer: bytes, start: int) -> None:
         """Record the code that the client's message at ``start`` runs."""
         activity = self._links.current.activity
         if kind in (m.QUERY, m.EXECUTE, m.SYNC):
-            self._has_agent_left = False
-            self._has_checked_catalog = False
+            self.forget_preparation()
         if kind == m.FUNCTION_CALL:
             oid = int.from_bytes(buffer[start + HEADER_BYTES : start + HEADER_BYTES + 4], "big")
             activity.add(b"do 'set_config()'" if oid == SET_CONFIG_OID else b"do 'holdfast_call_%d()'" % oid)
