@@ -40,10 +40,10 @@ log = structlog.get_logger(__name__)
 
 CLOCK_DRIFT_FACTOR = 0.98
 """Safety factor for durations measured by another host's clock."""
-_RENEWAL_FRACTION = 0.42
-"""Pause between two renewals, relative to the TTL. It ends before the primary's agent would be asked."""
-_URGENT_RENEWAL_FRACTION = 0.25
-"""The same while a proxy with clients has the short lease, or its renewals have been slow."""
+_RENEWAL_FRACTION = 0.25
+"""Pause between two renewals, relative to the TTL."""
+_UNUSED_RENEWAL_FRACTION = 0.42
+"""The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the primary's agent, relative to ``read_lease_ms``."""
 _MAX_DEFERRAL_S = 30
@@ -165,9 +165,9 @@ class ReadLease:
                 self._prefer_long_lease()
             if now_s - due_s > self._timeouts.short_proxy_lease_s / 3:
                 self._slow_until_s = now_s + self._timeouts.slow_renewal_period_s
-            interval_s = self._choose_pause_s(record.lease.ttl_s, now_s - started_s)
+            interval_s = record.lease.ttl_s * (_RENEWAL_FRACTION if self._has_clients() else _UNUSED_RENEWAL_FRACTION)
             due_s = now_s
-            if now_s - started_s > record.lease.ttl_s * _URGENT_RENEWAL_FRACTION:
+            if now_s - started_s > record.lease.ttl_s * _RENEWAL_FRACTION:
                 continue  # after a pause, an equally slow renewal could end too late
             due_s += interval_s
             try:
@@ -176,14 +176,6 @@ class ReadLease:
                         await self._routing.wait_changed()
             except TimeoutError:
                 pass
-
-    def _choose_pause_s(self, ttl_s: int, renewal_s: float) -> float:
-        """Return the pause after a renewal that took ``renewal_s``. The next one may take as long."""
-        if not self._has_clients():
-            return ttl_s * _RENEWAL_FRACTION
-        if ttl_s < self._timeouts.proxy_lease_s or self.deadline.now_s() < self._slow_until_s:
-            return ttl_s * _URGENT_RENEWAL_FRACTION
-        return max(ttl_s * _URGENT_RENEWAL_FRACTION, ttl_s * _RENEWAL_FRACTION - 2 * renewal_s)
 
     @property
     def _long_ttl_s(self) -> int:
