@@ -62,6 +62,10 @@ async def connect_reader(trio: ThreeNodeCluster, **parameters: str) -> RawClient
 async def test_token_applies_however_it_is_set(trio: ThreeNodeCluster) -> None:
     trio.run("select")
     await connect_reader(trio)
+    # A standby that pauses before the first flushed position that the proxy knows is excluded a second later.
+    trio.run("select pg_current_xact_id(), pg_logical_emit_message(true, 'flush', '')")
+    await until(lambda: bool(trio.proxy.replicas.primary._history))
+    trio.run("select")
     await until(
         lambda: len(trio.proxy.replicas.list_readable()) == 2
     )  # otherwise the paused standbys would be avoided anyway
