@@ -9,7 +9,9 @@ import time
 import pytest
 
 from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import Frame
 from holdfast.proxy.protocol import responses
+from holdfast.proxy.protocol.proxy_commands import rewrite_messages
 from holdfast.proxy.session import session
 from tests.integration.proxy.test_endings import BATCHES, compare
 from tests.integration.proxy.test_long_messages import compare_scripts
@@ -62,3 +64,24 @@ async def test_turns_that_end_after_any_message_change_no_response(
         monkeypatch.setattr(module, "TURN_S", 0)
     for ending in (m.TERMINATE_MESSAGE, b""):
         await compare(trio, [message for batch in BATCHES for message in batch], ending)
+
+
+@pytest.mark.parametrize("trio", ["session"], indirect=True)
+async def test_pipeline_is_not_decoded_again_for_each_message(
+    trio: ThreeNodeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    turns = 0
+
+    def count_turn(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
+        nonlocal turns
+        turns += 1
+        return rewrite_messages(buffer, frames)
+
+    client = await trio.connect()
+    monkeypatch.setattr(session, "TURN_S", 0)
+    monkeypatch.setattr(session, "TURN_MESSAGES_MIN", 1)
+    monkeypatch.setattr(session, "rewrite_messages", count_turn)
+    skipped_count = 4000
+    response = await client.send(parse("", "select no_such_column") + execute("") * skipped_count + SYNC)
+    assert sqlstates(response) == ["42703"]
+    assert 0 < turns < skipped_count / 2

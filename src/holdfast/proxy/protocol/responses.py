@@ -198,8 +198,10 @@ class ResponseTracker:
         self.error = b""
         if queue.withholds_result and self._try_withhold(data):
             return b""
+        began_s = clock()
         buffer, frames = self._decoder.feed(data)
-        until_s = clock() + TURN_S
+        decoded_s = clock()
+        until_s = decoded_s + max(TURN_S, decoded_s - began_s)  # the next turn decodes the rest again
         out = b""  # output that precedes a removed or replaced message
         begin = 0
         end = 0

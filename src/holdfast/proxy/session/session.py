@@ -729,9 +729,11 @@ class Session:
 
     def _process_messages(self, data: bytes) -> None:
         """Pass each message through the stages, until one must wait. Those that continue are sent in one write."""
+        began_s = time.monotonic()
         buffer, frames = rewrite_messages(*self.exchange.parser.feed(data))
         outgoing: list[bytes] = []
-        until_s = time.monotonic() + TURN_S
+        decoded_s = time.monotonic()
+        until_s = decoded_s + max(TURN_S, decoded_s - began_s)  # the next turn decodes the rest again
         try:
             index = 0
             while index < len(frames):
