@@ -117,6 +117,19 @@ async def test_write_meets_a_new_rule_at_once_or_after_an_idle_time(trio: ThreeN
     assert trio.proxy.endpoints[EndpointKind.WRITE].commit_tracker.commits == count
 
 
+async def test_write_with_returning_meets_a_new_rule_at_once(trio: ThreeNodeCluster) -> None:
+    trio.run(SCHEMA)
+    trio.run("create table auto.counter as select 0 as n")
+    trio.run("create table auto.source (n int)")
+    trio.run("grant all on auto.counter, auto.source to public")
+    direct = await trio.connect(trio.servers[0].port)
+    proxied = await trio.connect()
+    write = "insert into auto.source values (1) returning n"
+    assert await proxied.send(write) == await direct.send(write)
+    trio.run("create rule answers as on insert to auto.source do instead update auto.counter set n = 7 returning n")
+    assert await proxied.send(write) == await direct.send(write)
+
+
 async def test_write_whose_catalog_check_loses_its_server_runs_on_the_next_primary(pair: Pair) -> None:
     await asyncio.to_thread(pair.n1.query, "create table first (n int); grant all on first to app", "app")
     await until(lambda: bool(pair.n2.query("select 1 from pg_class where relname = 'first'", "app")))

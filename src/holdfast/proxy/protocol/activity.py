@@ -66,15 +66,13 @@ class CatalogCheckSchedule:
     def must_precede_write(self, now_s: float, query: bytes) -> bool:
         """Return whether a write outside a block waits for a check. ``query`` is its text if it is a simple query.
 
-        Without RETURNING, such a query returns the rows of a rule's SELECT, which the extended protocol discards.
+        Such a query returns the rows of a rule's actions, which the extended protocol can discard.
         """
         if self.is_overdue(now_s):
             return True
         if not query or self.counts[headers.hash_shape(query, 0)] >= _FREQUENT:
             return False
-        if now_s < self.budget_available_s + _RESERVE_S:
-            return False
-        return query.lower().find(b"returning") < 0
+        return now_s >= self.budget_available_s + _RESERVE_S
 
     def record_sequence_read(self) -> None:
         self.reads_sequences = True
