@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION
+from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.proxy.endpoint.catalog_versions import CatalogVersionClient
 from holdfast.proxy.routing.router import Routing
 from holdfast.system.security.tokens import Tokens
@@ -29,3 +29,18 @@ async def test_new_primary_gets_no_extra_time_for_its_login() -> None:
     await client.close()
     await routing.agents.close()
     assert fixed.call_args_list == [mock.call(2.0), mock.call(0.5)]
+
+
+async def test_preparation_that_fails_during_a_promotion_does_not_exclude_the_agent() -> None:
+    routing = Routing("main")
+    routing.agents.token.tokens = Tokens("x")
+    client = CatalogVersionClient(routing)
+    version = CatalogVersion(checksum="1", has_stateful_code=False)
+    target: Any = SimpleNamespace(is_remote=False, is_primary=True, epoch=2, api_url="http://n2")
+    with mock.patch.object(routing.agents, "fetch", side_effect=[TimeoutError, version.model_dump_json()]) as fetch:
+        client.prepare(target, "app")
+        await Wait(10).until(lambda: fetch.await_count == 1)
+        answer = client.request(target, "app")
+        assert answer is not None
+        assert await answer == version
+    await client.close()

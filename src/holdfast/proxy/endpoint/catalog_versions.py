@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 from dataclasses import dataclass, field
@@ -38,6 +39,7 @@ class _Source:
     database: str
     answers: list[asyncio.Future[CatalogVersion]] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
+    preparation: asyncio.Task[None] | None = None
     retry_at_s: float = 0.0
     answered_s: float = -math.inf
     is_failing: bool = False
@@ -65,8 +67,7 @@ class CatalogVersionClient:
 
     def request(self, target: ServerTarget, database: str) -> asyncio.Future[CatalogVersion] | None:
         """Return a future for a version that is sampled after this call, or None if it is not worth waiting for."""
-        # A name that is not ASCII has no known encoding.
-        if target.is_remote or not (target.api_url and database.isascii() and self._routing.agents.token.headers):
+        if not self._can_ask(target, database):
             return None
         if target.is_primary and target.epoch != self._primary_epoch:
             if self._primary_epoch:
@@ -82,6 +83,24 @@ class CatalogVersionClient:
         source.answers.append(loop.create_future())
         return source.answers[-1]
 
+    def prepare(self, candidate: ServerTarget, database: str) -> None:
+        """Have the agent read a catalog for the first time, which is slow. A delay does not count as a failure."""
+        if not self._can_ask(candidate, database):
+            return
+        source = self._get_source(candidate, database)
+        if source.preparation is None or source.preparation.done():
+            source.preparation = asyncio.create_task(self._prepare(source))
+
+    async def _prepare(self, source: _Source) -> None:
+        with contextlib.suppress(*REQUEST_ERRORS):
+            async with Wait.fixed(_LONGEST_WAIT_FACTOR**2 * ProxyTimeouts.catalog_version_timeout_ms / 1000):
+                await self._routing.agents.fetch(source.url, _add_query(CATALOG_VERSION_PATH, source.database))
+
+    def _can_ask(self, target: ServerTarget, database: str) -> bool:
+        if target.is_remote or not database.isascii():  # such a name has no known encoding
+            return False
+        return bool(target.api_url and self._routing.agents.token.headers)
+
     async def release(self, target: ServerTarget, database: str) -> None:
         """Ask the agent to leave a database, or all if the name is empty. Failures are ignored."""
         try:
@@ -92,6 +111,7 @@ class CatalogVersionClient:
 
     async def close(self) -> None:
         await cancel_and_wait(*(source.task for source in self._sources.values()))
+        await cancel_and_wait(*(source.preparation for source in self._sources.values()))
 
     def _get_source(self, target: ServerTarget, database: str) -> _Source:
         key = target.api_url, database

@@ -601,7 +601,7 @@ class Endpoint:
             if (candidate := self.routing.get_candidate()) is not None:
                 preconnect.start(candidate, requester.server_parameters)
                 # The response to the replay waits for a catalog check, the first of which is slow for the agent.
-                self.catalog_versions.request(candidate, database)
+                self.catalog_versions.prepare(candidate, database)
             await self.routing.wait_changed()
 
     def discard_early_login(self, requester: ServerRequester) -> None:
