@@ -37,6 +37,8 @@ from holdfast.dcs.interface import (
     DcsEntry,
     DcsLease,
     DcsSnapshot,
+    KeyDeleted,
+    KeyPut,
     LeaseExpiredError,
     WatchEvent,
     is_trim_due,
@@ -177,9 +179,11 @@ class EtcdDcs:
     async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
         self._gateway.follow_members()
         changes = cast("AsyncGenerator[WatchEvent, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
+        proxy_prefixes = (*self._keys.list_proxy_prefixes(), self._keys.sidecars)
         async with contextlib.aclosing(changes):
             async for change in changes:
-                self._gateway.follow_members()
+                if not _get_changed_key(change).startswith(proxy_prefixes):  # a proxy changes no member
+                    self._gateway.follow_members()
                 observe_clocks(self.clock, self._keys, change)
                 yield change
 
@@ -247,6 +251,12 @@ class EtcdDcs:
         if self._owner is None:
             return ()
         return (_put_request(self._keys.clock(self._owner), str(self.clock.tick()).encode()),)
+
+
+def _get_changed_key(change: WatchEvent) -> str:
+    if isinstance(change, KeyPut):
+        return change.entry.key
+    return change.key if isinstance(change, KeyDeleted) else ""
 
 
 def _compare_revision(key: str, revision: int) -> JsonObject:

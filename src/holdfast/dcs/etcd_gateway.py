@@ -284,7 +284,7 @@ class EtcdGateway:
     def follow_members(self) -> None:
         """With ``dcs.managed``, keep the endpoints equal to etcd's members, and prefer the local one, until `close`.
 
-        Call this again for each event of a watch. Holdfast changes no member without one.
+        Call this again for each key that an agent or a command writes. Holdfast changes no member without one.
         """
         self._quiet_intervals = 0
         if self._settings.managed and self._member_task is None:

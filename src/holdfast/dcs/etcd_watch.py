@@ -181,10 +181,11 @@ class EtcdWatch:
         # Silence is normal until the first request, so the `Wait` need not wake the process to sample it.
         message = await stream.receive(pause_s)
         try:
-            async with Wait(allowed_s - pause_s):
-                while message is None:
-                    stream.send({"progress_request": {}})
-                    message = await stream.receive(pause_s)
+            if message is None:
+                async with Wait(allowed_s - pause_s):
+                    while message is None:
+                        stream.send({"progress_request": {}})
+                        message = await stream.receive(pause_s)
         except TimeoutError:
             self._silence_timeout.record_timeout(allowed_s)
             raise StreamBrokenError(f"{stream.endpoint}: no message for {allowed_s * 1000:.0f} ms") from None

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -156,3 +157,22 @@ async def test_watch_returns_to_the_local_member_without_missing_a_change(
     await watcher.until(lambda w: revisions <= set(w.revisions))
     assert watcher.revisions == sorted(set(watcher.revisions))
     assert watcher.count(WatchResync) == 1
+
+
+async def test_records_of_proxies_cause_no_search_for_new_members(
+    three_members: list[EtcdProcess],
+    cluster: str,
+    etcd_client: MakeClient,
+    watching: Watching,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    keys = DcsKeys(cluster)
+    dcs = etcd_client(three_members[0].settings())
+    watcher = watching(dcs.watch(keys.prefix))
+    await watcher.until_live()
+    follow_members = mock.Mock()
+    monkeypatch.setattr(EtcdGateway, "follow_members", follow_members)
+    for key in (keys.proxy_epoch("p"), keys.proxy_address("app@p"), keys.node("n1")):
+        revision = await dcs.put(key, b"1")
+    await watcher.until(lambda w: revision in w.revisions)
+    assert follow_members.call_count == 1
