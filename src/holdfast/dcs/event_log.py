@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import structlog
@@ -50,9 +51,10 @@ class _Allowance:
 
 
 class EventLog:
-    """Event log writer of one process."""
+    """Event log writer of one process. While ``is_busy`` returns True, events wait as they do during a burst."""
 
-    def __init__(self, dcs: Dcs, source: str, timeouts: Timeouts) -> None:
+    def __init__(self, dcs: Dcs, source: str, timeouts: Timeouts, is_busy: Callable[[], bool] = bool) -> None:
+        self._is_busy = is_busy
         self._dcs = dcs
         self._source = source
         self._timeouts = timeouts
@@ -117,13 +119,14 @@ class EventLog:
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + self._timeouts.max_event_flush_delay_ms / 1000
         self._wakeup.clear()
-        try:
-            while now_s() < deadline_s:
+        while now_s() < deadline_s:
+            try:
                 async with asyncio.timeout(self._timeouts.event_flush_delay_ms / 1000):
                     await self._wakeup.wait()
-                self._wakeup.clear()
-        except TimeoutError:
-            pass
+            except TimeoutError:
+                if not self._is_busy():
+                    return
+            self._wakeup.clear()
 
     async def flush(self) -> bool:
         """Write the queued events. Return False if some remain, because the DCS is unavailable."""

@@ -149,10 +149,10 @@ class Proxy:
         )
         name = self._address.name
         health_reporter = HealthReporter(
-            name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
+            name, keys, self._health_record, self.routing, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
         self._read_lease = self._create_read_lease(settings, dcs, process_name)
-        self._event_log = EventLog(dcs, PROXY_SOURCE_PREFIX + name, settings.timeouts)
+        self._event_log = EventLog(dcs, PROXY_SOURCE_PREFIX + name, settings.timeouts, self._is_recovering)
         self.services = OptionalServices(settings.timeouts)
         self._reactor: Reactor = Reactor() if home is None else home._reactor
         self._healthy_until_s = -math.inf  # monotonic; infinite while the primary is reachable
@@ -286,6 +286,10 @@ class Proxy:
         self._interrupted_commits = InterruptedCommitLog(partial(self._record_event, INTERRUPTED_EVENT, None))
         for endpoint in self.endpoints.values():
             endpoint.interrupted_commits = self._interrupted_commits
+
+    def _is_recovering(self) -> bool:
+        """Return whether an interrupted session awaits its outcome or replay. Every event wakes all other proxies."""
+        return any(session.is_recovering for session in self._sessions.values())
 
     def _list_readers(self) -> set[tuple[str, str]]:
         return {

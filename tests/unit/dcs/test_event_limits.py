@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.event import MAX_DETAIL_BYTES, MAX_TEXT_BYTES, OMITTED, Event
 from holdfast.dcs.event_log import BURST_KIB, MAX_PENDING_EVENTS, EventLog
 from holdfast.dcs.interface import ALL_EVENTS
+from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait, WaitOutcome
 from holdfast_lab.memory_dcs import MemoryDcs
 
 
@@ -62,3 +67,18 @@ async def test_full_queue_keeps_the_audit_trail() -> None:
     assert await events.flush()
     stored = await dcs.read_events(ALL_EVENTS)
     assert (len(stored), stored[0].kind) == (MAX_PENDING_EVENTS, "policy.changed")
+
+
+async def test_busy_process_writes_its_events_at_the_latest_time() -> None:
+    dcs = MemoryDcs("main")
+    event_log = EventLog(dcs, "proxy p", Timeouts(), is_busy=lambda: True)
+    writing = asyncio.create_task(event_log.run())
+    recorded_s = time.monotonic()
+    event_log.record("ramp.skipped", 1)
+
+    async def is_written() -> bool:
+        return bool(await dcs.read_events())
+
+    assert await Wait(10).until(is_written) is WaitOutcome.DONE
+    assert time.monotonic() - recorded_s >= Timeouts.max_event_flush_delay_ms / 1000
+    await cancel_and_wait(writing)

@@ -275,7 +275,7 @@ class Session:
         return None if self._recovery is None else self._recovery.replay
 
     @property
-    def _is_recovering(self) -> bool:
+    def is_recovering(self) -> bool:
         return self._recovery is not None and self._recovery.is_running
 
     @property
@@ -313,8 +313,8 @@ class Session:
         if queue.is_copying_in:
             return False
         if not self.timer.request:  # only a pipelined request can be in progress
-            return queue.head is not None and not self._is_recovering and not all(r.is_hidden for r in queue.pending())
-        return bool(queue.head or self._wait_task or self._is_recovering or self.inspection)
+            return queue.head is not None and not self.is_recovering and not all(r.is_hidden for r in queue.pending())
+        return bool(queue.head or self._wait_task or self.is_recovering or self.inspection)
 
     @property
     def _router(self) -> ReadRouter:
@@ -357,7 +357,7 @@ class Session:
 
     def has_open_transaction(self) -> bool:
         """Return whether the session may hold locks on the primary, or may yet commit."""
-        if self._is_recovering:
+        if self.is_recovering:
             return not self.is_closed
         if self.server is None or self.link.routed is not None:
             # The substitute for a lost transaction can only end, and its client may stay idle for hours.
@@ -700,7 +700,7 @@ class Session:
 
     def _free_long_requests(self) -> None:
         exchange = self.exchange
-        if exchange.state.long_requests is not None and self._is_reading and not self._is_recovering:
+        if exchange.state.long_requests is not None and self._is_reading and not self.is_recovering:
             pending = (response.body for response in exchange.queue.pending())
             exchange.state.free_long_requests((exchange.parser.get_buffered(), *pending))
 
@@ -711,7 +711,7 @@ class Session:
     def end_input(self) -> bool:
         """Treat the end of the client's input as Terminate; return False if no work precedes it."""
         parser = self.exchange.parser
-        if self.is_closed or self._is_recovering or parser.inside_frame:
+        if self.is_closed or self.is_recovering or parser.inside_frame:
             return False
         if self._is_reading and self.exchange.queue.head is None:
             return False
@@ -761,7 +761,7 @@ class Session:
 
     def _end_turn(self) -> None:
         """Let the other sessions run first. A short message can be costly, for example if it executes a long text."""
-        if self._is_reading and not self._is_recovering and self.fast_path.socket is not None:
+        if self._is_reading and not self.is_recovering and self.fast_path.socket is not None:
             self._awaits_turn = True
             asyncio.get_running_loop().call_soon(self._begin_turn)
 
@@ -829,7 +829,7 @@ class Session:
 
     def _run_stages(self, request: Request, outgoing: list[bytes]) -> Decision:
         queue = self.exchange.queue
-        if not (self.timer.request or self._is_recovering or queue.head):
+        if not (self.timer.request or self.is_recovering or queue.head):
             self.timer.request = request.with_following
         if self.rejection is not None:
             return Reject(self.rejection)
@@ -837,7 +837,7 @@ class Session:
             return None
         if self._routed_read is None:  # a single read has its server, and does not load the primary
             decision = self._hold(request) or self._place(request)
-            if decision is None and not self._is_recovering:
+            if decision is None and not self.is_recovering:
                 decision = self._state_check.await_catalog(request)
             if (decision := decision or self._admit(request)) is not None:
                 return decision

@@ -77,7 +77,7 @@ class Scenario:
     def check_idle_client(self, cancel_key: bytes) -> None:
         """Raise `Violation` if a switchover would wait for a client that has been answered and has no backend."""
         session = self.proxy._sessions.get((int.from_bytes(cancel_key[:4]), cancel_key[4:]))
-        if session is None or session.server is not None or session._is_recovering:
+        if session is None or session.server is not None or session.is_recovering:
             return
         if session.has_open_transaction():
             raise Violation("an idle session without a backend prevents a switchover")
