@@ -343,7 +343,7 @@ def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_p
     assert any("holdfast lab drill run primary-crash" in g["command"] for g in shown_output["recommendations"])
     assert "RTO met" in shown_output["against_objectives"][0]
     assert run_json("config", "policy", "set", "objective_rpo_ms=0", *running.config)["ok"]
-    text_output = holdfast("incident", "show", crash["number"], *running.config).stdout
+    text_output = holdfast("incident", "show", crash["number"], "--details", *running.config).stdout
     assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in text_output
     assert re.search(r"by class\n  class +held .*\n  normal +\d", text_output)
     assert crash["summary"][0] in holdfast("incident", "show", *running.config).stdout
@@ -355,7 +355,7 @@ def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_p
     written = run_json("incident", "report", "--output", page, "--output", text, *running.config)
     assert written == {"incident": crash["number"], "html": str(page), "markdown": str(text)}
     assert all(crash["summary"][0] in file.read_text() for file in (page, text))
-    shown = holdfast("incident", "show", *running.config).stdout
+    shown = holdfast("incident", "show", "--details", *running.config).stdout
     assert "✓ R report            " in shown
     assert f"done: written by {describe_requester()}: {page}, {text}" in shown
     lines = holdfast("incident", "export", planned["number"], *running.config).stdout.splitlines()

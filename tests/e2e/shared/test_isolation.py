@@ -188,7 +188,7 @@ async def test_former_primary_is_isolated_until_it_rejoins(configured: LocalClus
     assert isinstance(evidence, IsolationEvidence)
     assert (evidence.blocked, evidence.command) == ("clients (by pg_hba)", "exit status 0")
     assert evidence.lifted == f"it streams from {new}, network isolation, exit status 0"
-    assert "blocked: clients" in await asyncio.to_thread(holdfast, configured, "incident", "show")
+    assert "blocked: clients" in await asyncio.to_thread(holdfast, configured, "incident", "show", "--details")
 
 
 async def test_primary_that_resumes_after_failover_accepts_no_clients(configured: LocalCluster) -> None:

@@ -33,7 +33,7 @@ async def test_installation_and_switchover_raise_no_alarm() -> None:
         assert (await cluster.holdfast("switchover")).returncode == 0
         assert await cluster.wait_until_healthy(120)
         pages += await read_status_until(cluster, "health      ok")
-        pages.append((await cluster.holdfast("incident", "show", environment={"COLUMNS": "80"})).stdout)
+        pages.append((await cluster.holdfast("incident", "show", "--details", environment={"COLUMNS": "80"})).stdout)
         print(pages[-1])
     text = "".join(pages)
     assert "Switchover from n1" in text

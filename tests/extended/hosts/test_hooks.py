@@ -92,7 +92,7 @@ async def check_hang(cluster: HostCluster, host: Host) -> None:
     host.run("nft delete table ip cut")
     await wait_for_success(host, 'test -z "$(nft list tables)"')
     assert await cluster.wait_until_healthy(TIMEOUT_S)
-    await expect_output(cluster, "holdfast incident show", "data.snapshots")
+    await expect_output(cluster, "holdfast incident show --details", "data.snapshots")
 
 
 async def check_sandbox(cluster: HostCluster, host: Host) -> None:

@@ -22,7 +22,8 @@ _TITLES = {
 def rules(as_json: bool) -> None:
     """Print the decision rules of the failover protocol.
 
-    Events name the rule that caused them. To see the rules applied in the last failover, run `holdfast incident show`.
+    Events name the rule that caused them. To see the rules applied in the last failover, run
+    `holdfast incident show --details`.
     """
     from holdfast_lab.rule_tables import list_rules
 

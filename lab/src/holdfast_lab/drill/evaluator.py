@@ -16,7 +16,7 @@ from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_duration
-from holdfast.features.incident.analysis import build_incidents
+from holdfast.features.incident.analysis import Incident, build_incidents
 from holdfast.features.incident.lost.operations import read_loss_assessment
 from holdfast.features.incident.phases import compute_phase_durations
 from holdfast_lab.drill.checks.history_checker import (
@@ -34,7 +34,7 @@ from holdfast_lab.drill.options import DrillOptions
 from holdfast_lab.drill.overload.compare import OverloadComparison
 from holdfast_lab.drill.overload.summary import to_result_fields
 from holdfast_lab.drill.report import write_report
-from holdfast_lab.drill.results.incident_reports import compare_outage, write_incident_reports
+from holdfast_lab.drill.results.incident_reports import compare_causes, compare_outage, write_incident_reports
 from holdfast_lab.drill.results.measurement import STALL, Measurement, make_target
 from holdfast_lab.drill.results.result import (
     DrillClusterInfo,
@@ -139,7 +139,9 @@ class Evaluator:
                 await self._verify_lost_transactions(check_result)
             await self._check_no_loss_proof(check_result)
         self._check_expectations(check, failovers)
-        self._check_outage(events, check.rto_ms)
+        incidents = [incident for incident in build_incidents(events) if incident.number > self.epoch_before]
+        self._check_outage(incidents, check.rto_ms)
+        self._problems += compare_causes(incidents, self._drill.causes)
         return await self._write_report(self._build_result(events, check, check_result is not None, failovers), events)
 
     async def _check_rows(self) -> HistoryCheckResult | None:
@@ -285,8 +287,8 @@ class Evaluator:
                 if count
             ]
 
-    def _check_outage(self, events: Sequence[Event], stall_ms: float) -> None:
-        outages = [i.outage for i in build_incidents(events) if i.number > self.epoch_before and i.outage is not None]
+    def _check_outage(self, incidents: Sequence[Incident], stall_ms: float) -> None:
+        outages = [incident.outage for incident in incidents if incident.outage is not None]
         outage = max(outages, key=lambda outage: outage.ms, default=None)
         self._reported_outage_ms = None if outage is None else outage.ms
         if self._drill.expect.verify_outage and (problem := compare_outage(outage, stall_ms)):

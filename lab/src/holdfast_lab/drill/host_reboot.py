@@ -79,6 +79,8 @@ class RebootHostsInTurn(DrillAction):
 class ShutDownAllHosts(DrillAction):
     """Simultaneous shutdown, in which the primary has no standby to switch over to, and etcd loses its quorum."""
 
+    causes = ("dead", "unreachable")
+
     description = "shutdown of all hosts"
 
     async def perform(self, context: DrillContext) -> None:

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import ClassVar
 
 from holdfast.core.config.settings import PoolMode
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
@@ -156,6 +157,9 @@ class DrillContext:
 class DrillAction(ABC):
     """An action on the cluster, with an external check that it took effect."""
 
+    causes: ClassVar[tuple[str, ...]] = ()
+    """Codes of the causes that an incident report may name because of this action."""
+
     @property
     @abstractmethod
     def description(self) -> str:
@@ -212,6 +216,11 @@ class Drill:
     nodes: int = 3
     has_phases: bool = True
     """False if the first step does other work before it changes the primary, which would count as detection time."""
+
+    @property
+    def causes(self) -> set[str]:
+        """Codes of the causes that the drill injects. A report that names another one fails the run."""
+        return {code for step in (*self.prepare, *self.steps, *self.repair) for code in step.action.causes}
 
     @property
     def fault(self) -> str:

@@ -36,6 +36,8 @@ _OBSERVATION_S = 20.0
 class RollBackPrimary(DrillAction):
     """Rollback while all hosts are down, so that no standby can be promoted before the primary returns."""
 
+    causes = ("dead", "unreachable")
+
     description = "power loss of all hosts, and rollback of the volume of the primary"
 
     async def perform(self, context: DrillContext) -> None:

@@ -53,6 +53,8 @@ class CheckZoneForecast(DrillAction):
 class PowerOffZone(DrillAction):
     """Simultaneous power loss of both hosts in the primary's zone, including their etcd members."""
 
+    causes = ("unreachable",)
+
     description = "power loss of both hosts in the zone of the primary"
 
     async def perform(self, context: DrillContext) -> None:

@@ -116,3 +116,8 @@ def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
         previous = word
     if sign:
         yield sign
+
+
+def has_proxy_mark(sql: str) -> bool:
+    """Return whether a statement has the comment with which a proxy marks its own. A client can imitate it."""
+    return re.match(r"\s*+\w++ /\* holdfast(?: \*/|: reuse\b)", sql) is not None

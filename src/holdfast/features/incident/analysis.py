@@ -193,6 +193,7 @@ def _build_incident(
     # A proxy that was cut off holds statements until its host returns.
     lost_sources = {PROXY_SOURCE_PREFIX + proxy.name for proxy in lost_proxies}
     longest_hold_ms = _find_longest_hold_ms(history, [e for e in incident_events if e.source not in lost_sources])
+    causes = find_causes(history, incident_events, earlier)
     return Incident(
         number=history.epoch,
         history=history,
@@ -201,11 +202,11 @@ def _build_incident(
         losses=losses,
         outage=measure_outage(history, events, longest_hold_ms),
         lost_proxies=lost_proxies,
-        causes=find_causes(history, incident_events, earlier),
+        causes=causes,
         recommendations=build_recommendations(
             history,
             incident_events,
-            earlier,
+            causes,
             refused=impact.refused if impact is not None else 0,
             unknown=impact.unknown if impact is not None else 0,
             policy=policy,

@@ -1,14 +1,16 @@
-"""Possible causes of a failover, each with the evidence observed before it, and recommendations."""
+"""Causes of a failover, and recommendations.
+
+A cause needs evidence that a quiet day lacks (docs/internals/incident-analysis.md). The timeline and the list of
+changes have the other observations.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from pydantic import JsonValue
-
-from holdfast.cluster.failover_history import FailoverHistory, format_policy_changes
+from holdfast.cluster.failover_history import FailoverHistory
 from holdfast.core.config.policy import Durability, Policy, ThrottlingMode
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
@@ -18,15 +20,31 @@ from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.symptoms import parse_symptoms
 
 RECENT_MS = 15 * 60 * 1000
-"""Period before an incident in which symptoms and policy changes count as possible causes."""
+"""Period before an incident in which a symptom can be a cause."""
 INDEX_RECENT_MS = RECENT_MS + 3_600_000
-"""The same period for index suggestions. An agent analyzes a statement only once an hour."""
-CPU_PRESSURE_PERCENT = 60.0
-IO_PRESSURE_PERCENT = 50.0
-MEMORY_PRESSURE_PERCENT = 10.0
-"""Thresholds for the 10-second "some" averages in /proc/pressure."""
-SESSIONS_PERCENT = 90.0
+"""The same period for index suggestions during an overload. An agent analyzes a statement only once an hour."""
+LASTING_OVERLOAD_MS = 60_000
+"""Shortest overload that is a cause. The end of a single slow commit is recorded up to 30 s late."""
 _MAX_EVIDENCE = 6
+_SYMPTOM_DELAY_MS = 5000
+"""Grace period: a diagnostic snapshot can take seconds and may be recorded after the failover has ended."""
+
+_STORAGE_FAILURES = ("disk_full", "storage_stalled")
+"""Failures that are measured directly, and that make a server hang or exit in turn."""
+_LOAD_FAILURES = ("hung", "storage_stalled")
+"""Failures that load can explain."""
+_MEMORY_SYMPTOMS = ("memory_low", "large_backend")
+_ARCHIVER_SYMPTOMS = ("archiver_failing", "archiver_stalled")
+_LOAD_SYMPTOMS = (
+    "lock_holder",
+    "long_query",
+    "identical_queries",
+    "full_scan",
+    "connections_exhausted",
+    "checkpoint",
+    "io_saturated",
+)
+"""Symptoms that any hang produces by itself, so that they need an earlier overload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,14 +121,12 @@ _GAME_DAY_CAUSE = Finding(
     "a game day injected the fault on purpose",
     hint="See `holdfast cluster game-day history`.",
 )
-_DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STALLED.value, HealthState.DISK_FULL.value}
-"""Health states that need not trigger a failover but may explain a later one."""
 
 
 def find_causes(
     history: FailoverHistory, incident_events: Sequence[Event], earlier_events: Sequence[Event]
 ) -> tuple[Finding, ...]:
-    """Return the possible causes, most likely first.
+    """Return the failure that the voters observed, followed by the conditions that can explain it.
 
     The cause of a game day is known, so it is the only one. A switchover has none, unless the primary failed in it.
     """
@@ -123,19 +139,21 @@ def find_causes(
         cause = "an operator promoted this region"
         hint = f"See `holdfast incident events` in region {history.former_region}."
         return (Finding("region_promoted", Severity.NOTICE, cause, "\n".join(evidence), hint),)
-    opened = [e for e in incident_events if e.kind == "epoch.opened"]
-    health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
-    failures = tuple(_find_health_causes(history, health_events))
-    if history.switchover and (not failures or _was_shut_down_cleanly(history, incident_events)):
+    votes = _select_votes(history, incident_events)
+    if not votes or (history.switchover and _was_shut_down_cleanly(history, incident_events)):
         return ()
-    return (
-        *failures,
-        *_find_missing_indexes(history, (*earlier_events, *incident_events)),
-        *_find_symptom_causes(history, (*earlier_events, *incident_events)),
-        *_find_load_causes(health_events),
-        *_find_prior_degradation(history, (*earlier_events, *incident_events), health_events),
-        *_find_policy_changes(history, earlier_events),
-    )
+    failure = _describe_failure(votes)
+    until_ms = history.began_at_ms + (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
+    events = [e for e in (*earlier_events, *incident_events) if e.time_ms <= until_ms]
+    symptoms = list(_collect_symptoms(history, events))
+    codes = _ARCHIVER_SYMPTOMS if failure.code == "disk_full" else _MEMORY_SYMPTOMS
+    causes = [failure, *_merge_symptoms([f for f in symptoms if f.is_serious], codes)]
+    if failure.code in _LOAD_FAILURES:
+        overload = _find_lasting_overload(votes[0], events)
+        causes += _find_missing_indexes(history, events, is_overloaded=overload is not None)
+        if overload is not None:
+            causes += [overload, *_merge_symptoms(symptoms, _LOAD_SYMPTOMS)]
+    return tuple(causes)
 
 
 def _was_shut_down_cleanly(history: FailoverHistory, incident_events: Sequence[Event]) -> bool:
@@ -145,29 +163,58 @@ def _was_shut_down_cleanly(history: FailoverHistory, incident_events: Sequence[E
     return any(e.time_ms <= serving_at_ms and not e.detail.get("immediate") for e in stops)
 
 
-def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]) -> Iterator[Finding]:
+def _select_votes(history: FailoverHistory, incident_events: Sequence[Event]) -> list[Event]:
+    """Return the votes before the election that describe the failure best. All have the same rule."""
+    opened_at_ms = next((e.time_ms for e in incident_events if e.kind == "epoch.opened"), 0)
     by_rule: dict[str, list[Event]] = {}
-    for event in health_events:
-        if event.rule in _CAUSES_BY_RULE and event.detail.get("about") == history.old_primary:
+    for event in incident_events:
+        is_vote = event.kind == "health_status.changed" and event.detail.get("about") == history.old_primary
+        if is_vote and event.rule in _CAUSES_BY_RULE and event.time_ms <= opened_at_ms:
             by_rule.setdefault(event.rule, []).append(event)
-    for rule, events in sorted(by_rule.items(), key=lambda item: -len(item[1])):
-        reason = _CAUSES_BY_RULE[rule]
-        evidence = tuple(f"{e.source}: {e.detail.get('evidence')}" for e in events)
-        hint = f"Check {reason.hint.format(old=history.old_primary)}."
-        yield Finding(
-            reason.code, Severity.ALARM, reason.description, "\n".join(evidence), hint, history.old_primary or ""
-        )
+
+    def rank(rule: str) -> tuple[bool, int]:
+        return _CAUSES_BY_RULE[rule].code in _STORAGE_FAILURES, len({vote.source for vote in by_rule[rule]})
+
+    # Among equals, the earliest rule wins: an agent kills a server that hangs.
+    return by_rule[max(by_rule, key=rank)] if by_rule else []
 
 
-_SYMPTOM_DELAY_MS = 5000
-"""Grace period: a diagnostic snapshot can take seconds and may be recorded after the failover has ended."""
+def _describe_failure(votes: Sequence[Event]) -> Finding:
+    template = _CAUSES_BY_RULE[str(votes[0].rule)]
+    node = str(votes[0].detail.get("about"))
+    evidence = "\n".join(f"{e.source}: {e.detail.get('evidence')}" for e in votes)
+    hint = f"Check {template.hint.format(old=node)}."
+    return Finding(template.code, Severity.ALARM, template.description, evidence, hint, node)
 
 
-def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Finding]:
-    """Yield the newest finding of each code and subject, with the others as evidence."""
-    groups: dict[tuple[str, str], list[Finding]] = {}
-    for finding in _collect_symptoms(history, events):
-        groups.setdefault((finding.code, finding.subject), []).append(finding)
+def _find_lasting_overload(vote: Event, events: Sequence[Event]) -> Finding | None:
+    """Return the overload that lasted until the first ``vote`` against the primary."""
+    last_by_voter = {
+        e.source: e
+        for e in events
+        if e.kind == "health_status.changed"
+        and e.epoch == vote.epoch
+        and e.time_ms <= vote.time_ms
+        and e.rule not in _CAUSES_BY_RULE
+    }
+    evidence = [
+        f"{e.source}, from {format_duration(vote.time_ms - e.time_ms)} before the failure: {e.detail.get('evidence')}"
+        for e in last_by_voter.values()
+        if e.detail.get("state") == HealthState.OVERLOADED.value and vote.time_ms - e.time_ms >= LASTING_OVERLOAD_MS
+    ]
+    # A voter that restarts does not record the end of an overload.
+    if len(evidence) < 2:
+        return None
+    message = "the primary had been overloaded for a minute or more when it failed"
+    return Finding("primary_degraded", Severity.WARNING, message, "\n".join(evidence))
+
+
+def _merge_symptoms(symptoms: Sequence[Finding], codes: Collection[str]) -> Iterator[Finding]:
+    """Yield the newest symptom with each of the ``codes``, with the others as evidence."""
+    groups: dict[str, list[Finding]] = {}
+    for finding in symptoms:
+        if finding.code in codes:
+            groups.setdefault(finding.code, []).append(finding)
     causes = []
     for newest, *others in groups.values():
         evidence = [newest.detail, *(f"{f.detail}: {f.message}" for f in others if f.message != newest.message)]
@@ -176,36 +223,32 @@ def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> I
 
 
 def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Finding]:
-    """Yield the findings that the old primary recorded until the failover ended, newest first."""
-    since_ms = history.began_at_ms - RECENT_MS
-    until_ms = history.began_at_ms + (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
+    """Yield the recent findings of the old primary about itself, newest first."""
     for event in reversed(events):
         # A periodic check during the failover shows its effects.
         is_earlier_check = event.kind == "health.observed" and event.time_ms < history.began_at_ms
         if (
             (is_earlier_check or event.kind == "primary.symptoms_detected")
             and event.source == history.old_primary
-            and since_ms <= event.time_ms <= until_ms
+            and history.began_at_ms - event.time_ms <= RECENT_MS
         ):
             ago = _format_offset(history.began_at_ms - event.time_ms)
             for finding in parse_symptoms(event.detail.get("symptoms")):
-                yield replace(finding, subject=finding.subject or event.source, detail=f"seen by {event.source}, {ago}")
+                if finding.subject in ("", event.source):
+                    yield replace(finding, subject=event.source, detail=f"seen by {event.source}, {ago}")
 
 
-def _list_index_suggestions(history: FailoverHistory, events: Sequence[Event]) -> list[Event]:
-    """Return the old primary's last recent suggestion for each statement, newest first."""
-    # An incident can begin with the overload, long before the primary fails.
-    until_ms = (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
-    newest: dict[str, Event] = {}
-    for event in reversed(events):
-        is_recent = -INDEX_RECENT_MS <= event.time_ms - history.began_at_ms <= until_ms
-        if event.kind == "index.suggested" and event.source == history.old_primary and is_recent:
-            newest.setdefault(str(event.detail.get("statement_id")), event)
-    return list(newest.values())[:_MAX_EVIDENCE]
-
-
-def _find_missing_indexes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Finding]:
-    for event in _list_index_suggestions(history, events):
+def _find_missing_indexes(
+    history: FailoverHistory, events: Sequence[Event], *, is_overloaded: bool
+) -> Iterator[Finding]:
+    """Yield the recent suggestions, newest first. Without an overload, only a statement's first one counts."""
+    suggestions = [e for e in events if e.kind == "index.suggested"]
+    # An agent repeats its suggestion every hour for a statement that is part of the usual load.
+    ordered = suggestions if is_overloaded else reversed(suggestions)
+    by_statement = {str(e.detail.get("statement_id")): e for e in ordered}
+    since_ms = history.began_at_ms - (INDEX_RECENT_MS if is_overloaded else RECENT_MS)
+    recent = [e for e in by_statement.values() if e.source == history.old_primary and e.time_ms >= since_ms]
+    for event in sorted(recent, key=lambda e: -e.time_ms)[:_MAX_EVIDENCE]:
         detail = event.detail
         yield Finding(
             "missing_index",
@@ -223,106 +266,10 @@ def _format_offset(ms: float) -> str:
     return f"{format_duration(ms)} before" if ms > 0 else f"{format_duration(-ms)} after the incident began"
 
 
-_PRESSURES = (
-    (
-        "cpu_saturated",
-        "cpu_waits_percent",
-        CPU_PRESSURE_PERCENT,
-        "CPU pressure was high",
-        "`ps` and pg_stat_statements",
-    ),
-    (
-        "io_saturated",
-        "io_waits_percent",
-        IO_PRESSURE_PERCENT,
-        "I/O pressure was high",
-        "`iostat -x`, checkpoints and vacuum",
-    ),
-    (
-        "memory_low",
-        "memory_waits_percent",
-        MEMORY_PRESSURE_PERCENT,
-        "memory pressure was high",
-        "`free`, work_mem and swap",
-    ),
-    (
-        "connections_exhausted",
-        "sessions_percent",
-        SESSIONS_PERCENT,
-        "nearly all connections were in use",
-        "application pool sizes",
-    ),
-)
-
-
-def _find_load_causes(checks: Sequence[Event]) -> Iterator[Finding]:
-    for code, name, limit, description, hint in _PRESSURES:
-        matching = [(e, reading) for e in checks for reading in _get_readings(e) if _get_metric(reading, name) >= limit]
-        if matching:
-            event, reading = max(matching, key=lambda pair: _get_metric(pair[1], name))
-            yield Finding(
-                code, Severity.WARNING, description, f"{event.source}: {reading.get('message')}", f"Check {hint}."
-            )
-
-
-def _find_prior_degradation(
-    history: FailoverHistory, events: Sequence[Event], health_events: Sequence[Event]
-) -> Iterator[Finding]:
-    since_ms = history.began_at_ms - RECENT_MS
-    until_ms = max((e.time_ms for e in health_events), default=history.began_at_ms)
-    matching = [
-        e
-        for e in events
-        if e.kind == "health_status.changed"
-        and since_ms <= e.time_ms <= until_ms
-        and e.detail.get("state") in _DEGRADED_STATUSES
-        and e.detail.get("about") == history.old_primary
-        and e.rule not in {a.rule for a in health_events if a.rule in _CAUSES_BY_RULE}
-    ]
-    if matching:
-        evidence = tuple(
-            f"{e.source}, {format_duration(max(0.0, history.began_at_ms - e.time_ms))} before: "
-            f"{e.detail.get('evidence')}"
-            for e in matching[-3:]
-        )
-        yield Finding(
-            "primary_degraded", Severity.WARNING, "the primary was degraded before it failed", "\n".join(evidence)
-        )
-
-
-def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Event]) -> Iterator[Finding]:
-    evidence: list[str] = []
-    for event in earlier_events:
-        if event.kind == "policy.changed" and history.began_at_ms - event.time_ms <= RECENT_MS:
-            changes = event.detail.get("changes")
-            text = format_policy_changes(changes) if isinstance(changes, dict) else str(changes)
-            text += f", by {event.detail['author']}" if "author" in event.detail else ""
-            ago = format_duration(history.began_at_ms - event.time_ms)
-            evidence.append(f"{ago} before: {text}")
-    if evidence:
-        yield Finding(
-            "policy_changed",
-            Severity.NOTICE,
-            "the policy was changed shortly before",
-            "\n".join(evidence[-_MAX_EVIDENCE:]),
-        )
-
-
-def _get_readings(event: Event) -> list[Mapping[str, JsonValue]]:
-    readings = event.detail.get("readings")
-    return [r for r in readings if isinstance(r, dict)] if isinstance(readings, list) else []
-
-
-def _get_metric(reading: Mapping[str, JsonValue], name: str) -> float:
-    metrics = reading.get("measurements")
-    value = metrics.get(name) if isinstance(metrics, dict) else None
-    return float(value) if isinstance(value, int | float) else 0.0
-
-
 def build_recommendations(
     history: FailoverHistory,
     incident_events: Sequence[Event],
-    earlier_events: Sequence[Event] = (),
+    causes: Sequence[Finding],
     *,
     refused: int,
     unknown: int = 0,
@@ -335,7 +282,7 @@ def build_recommendations(
     return (
         *_recommend_for_durability(incident_events, policy),
         *_recommend_for_clients(refused, unknown, policy),
-        *_recommend_for_load(history, (*earlier_events, *incident_events), policy),
+        *_recommend_for_load({cause.code for cause in causes}, policy),
         *_recommend_for_standbys(history, incident_events),
         *_recommend_drill(history, incident_events),
     )
@@ -370,17 +317,8 @@ def _recommend_for_clients(refused: int, unknown: int, policy: Policy | None) ->
         )
 
 
-_OVERLOAD_SYMPTOMS = {"long_query", "identical_queries", "full_scan"}
-
-
-def _recommend_for_load(
-    history: FailoverHistory, events: Sequence[Event], policy: Policy | None
-) -> Iterator[Recommendation]:
-    if history.game_day:
-        return
-    codes = {finding.code for finding in _collect_symptoms(history, events)}
-    statuses = {e.detail.get("state") for e in events if _is_recent_health_event(history, e)}
-    if codes & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
+def _recommend_for_load(codes: Collection[str], policy: Policy | None) -> Iterator[Recommendation]:
+    if "primary_degraded" in codes:
         yield Recommendation(
             "The primary was overloaded: make sure that all clients connect through a proxy, which can throttle them",
             _format_policy_command(policy, admission=True, throttling=ThrottlingMode.ON),
@@ -390,11 +328,6 @@ def _recommend_for_load(
             "A session held locks that blocked others: set `idle_in_transaction_session_timeout` and `lock_timeout` "
             "for its role (ALTER ROLE … SET)"
         )
-
-
-def _is_recent_health_event(history: FailoverHistory, event: Event) -> bool:
-    is_about_old = event.kind == "health_status.changed" and event.detail.get("about") == history.old_primary
-    return is_about_old and history.began_at_ms - event.time_ms <= RECENT_MS
 
 
 def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:
@@ -425,9 +358,9 @@ def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[
 def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:
     if history.switchover or history.game_day:
         return
-    rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
+    votes = _select_votes(history, incident_events)
     default = "primary-crash" if history.former_region is None else "region-loss"
-    drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else default
+    drill = _CAUSES_BY_RULE[str(votes[0].rule)].drill if votes else default
     yield Recommendation(
         "Rehearse this failure on a test machine with pg-holdfast-lab", f"holdfast lab drill run {drill}"
     )

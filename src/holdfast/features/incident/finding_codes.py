@@ -14,16 +14,9 @@ GROUPS: Final = (
     ),
     CodeGroup(
         2500,
-        "game_day region_promoted primary_degraded policy_changed",
+        "game_day region_promoted primary_degraded",
         Area.NOW,
         "runbooks/findings.md",
         "See `holdfast incident events` for that time.",
-    ),
-    CodeGroup(
-        2800,
-        "pending_restart",
-        Area.SETUP,
-        "runbooks/findings.md",
-        "Find the origin of the change with `holdfast config history`.",
     ),
 )

@@ -20,7 +20,8 @@ from holdfast.features.incident.phases import PHASES
 from holdfast.features.incident.slo_impact import ServiceObjectives
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast_lab.drill.catalogue import CATALOGUE
-from tests.support.ha.event_histories import CREATED, SERVING, event, failover, health_event
+from holdfast_lab.drill.results.incident_reports import compare_causes
+from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
 
 def held(at: int, proxy: str, epoch: int, **values: int) -> Event:
@@ -127,30 +128,96 @@ def test_likeliest_cause_comes_first_with_evidence_and_hint() -> None:
     assert incident.recommendations[-1].command == "holdfast lab drill run power-loss"
 
 
-def test_earlier_resource_pressure_is_a_cause() -> None:
-    busy = health_event(-60_000, "n3", "overloaded", "n1")
-    values: JsonValue = {"cpu_waits_percent": 97.0, "io_waits_percent": 3.0}
-    reading: JsonValue = {
-        "source": "load",
-        "age_ms": 40,
-        "message": "waits for cpu 97 %, io 3 %",
-        "measurements": values,
-    }
-    signs = [
-        dataclasses.replace(busy, at_ms=busy.at_ms, rule="health.slow", detail={**busy.detail, "readings": [reading]})
-    ]
-    names = [c.message for c in build_incident([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
-    assert names[1:] == ["CPU pressure was high", "the primary was degraded before it failed"]
+def vote(at: int, source: str, rule: str, state: str) -> Event:
+    return event(at, source, "health_status.changed", 1, f"health.{rule}", about="n1", state=state, evidence="seen")
 
 
-def test_only_recent_policy_change_is_a_cause() -> None:
-    def changed(at: int) -> Event:
-        return event(at, "n1", "policy.changed", 1, None, changes={"durability": "asynchronous"})
+def overload(at: int, *voters: str) -> list[Event]:
+    return [vote(at, voter, "slow", "overloaded") for voter in voters or ("n2", "n3")]
 
-    recent = build_incident([*BEFORE, changed(-60_000), *failover(0, "n1", "n2", 2)])
-    assert recent.causes[-1].detail.splitlines() == ["1 min 0 s before: durability = asynchronous"]
-    old = build_incident([CREATED, changed(-86_400_000), SERVING, *failover(0, "n1", "n2", 2)])
-    assert not any("policy" in c.message for c in old.causes)
+
+def observed(at: int, code: str, severity: str = "error", subject: str = "n1") -> Event:
+    symptom: JsonValue = {"kind": code, "severity": severity, "subject": subject, "message": "x " * 500}
+    return event(at, "n1", "health.observed", 1, None, symptoms=[symptom])
+
+
+def suggested(at: int, source: str = "n1") -> Event:
+    detail = {"statement_id": "5c1f", "statement": "select from t where a = ?", "index": "public.t (a)"}
+    return event(at, source, "index.suggested", 1, None, **detail)
+
+
+ELECTION = failover(0, "n1", "n2", 2)[2:]
+HANG = [vote(0, "n2", "no-commit", "hung"), vote(40, "n3", "no-commit", "hung")]
+POWER_LOSS = failover(0, "n1", "n2", 2)[:2]
+CRASH = [vote(42, "n2", "process-gone", "dead"), vote(44, "n3", "process-gone", "dead")]
+QUIET_DAY = [
+    suggested(-3_660_000),
+    suggested(-60_000),
+    event(-50_000, "n1", "policy.changed", 1, None, changes={"nodes": {"n1": {"zone": "a"}}}),
+    observed(-40_000, "memory_low", "warning"),
+    observed(-39_000, "memory_low", subject="n2"),
+    observed(-38_000, "replay_paused"),
+    *overload(-20_000),
+    event(45, "n1", "primary.symptoms_detected", 1, None, symptoms=[{"kind": "identical_queries", "message": "8"}]),
+]
+RECOVERED = [vote(-10_000, voter, "responsive", "healthy") for voter in ("n2", "n3")]
+LOCK_QUEUE = observed(-80_000, "lock_holder")
+CAUSES = {
+    "power loss on a quiet day": ([*QUIET_DAY, *POWER_LOSS], ["unreachable"]),
+    "hang on a quiet day": ([*QUIET_DAY, *HANG], ["hung"]),
+    "hang that the agent ends": ([*HANG, *CRASH], ["hung"]),
+    "crash while one voter is cut off": ([POWER_LOSS[0], *CRASH], ["dead"]),
+    "crash on a full disk": ([vote(0, "n1", "disk-full", "disk_full"), *CRASH], ["disk_full"]),
+    "crash without memory": ([observed(-9000, "memory_low"), *CRASH], ["dead", "memory_low"]),
+    "crash long after a shortage": ([observed(-1_000_000, "memory_low"), *CRASH], ["dead"]),
+    "power loss under load": ([*overload(-70_000), LOCK_QUEUE, suggested(-9000), *POWER_LOSS], ["unreachable"]),
+    "hang under load": ([*overload(-70_000), LOCK_QUEUE, *HANG], ["hung", "primary_degraded", "lock_holder"]),
+    "hang after an overload": ([*overload(-70_000), LOCK_QUEUE, *RECOVERED, *HANG], ["hung"]),
+    "overload that one voter saw": ([*overload(-70_000, "n2"), *HANG], ["hung"]),
+    "new statement": ([suggested(-60_000), suggested(-9000), *HANG], ["hung", "missing_index"]),
+    "statement of another primary": ([suggested(-60_000, "n2"), *HANG], ["hung"]),
+    "usual statement under load": (
+        [suggested(-7_260_000), suggested(-3_660_000), *overload(-70_000), *HANG],
+        ["hung", "missing_index", "primary_degraded"],
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CAUSES)
+def test_cause_needs_evidence_that_a_quiet_day_lacks(case: str) -> None:
+    events, codes = CAUSES[case]
+    incident = build_incident([*BEFORE, *events, *ELECTION])
+    assert [cause.code for cause in incident.causes] == codes
+    advice = " ".join(recommendation.description for recommendation in incident.recommendations)
+    assert ("overloaded" in advice) == ("primary_degraded" in codes)
+    assert ("lock_timeout" in advice) == ("lock_holder" in codes)
+
+
+def test_missing_index_names_statement_and_migration() -> None:
+    _, cause = build_incident([*BEFORE, suggested(-60_000), *HANG, *ELECTION]).causes
+    assert cause.message.endswith("public.t (a): select from t where a = ?")
+    assert "holdfast check index migration 5c1f" in cause.remedy
+
+
+def test_drill_rejects_a_cause_that_it_did_not_inject() -> None:
+    incidents = [build_incident(PLAIN)]
+    assert compare_causes(incidents, CATALOGUE["power-loss"].causes) == []
+    (problem,) = compare_causes(incidents, CATALOGUE["primary-crash"].causes)
+    assert problem.endswith("[unreachable]")
+
+
+@pytest.mark.parametrize("case", ["power loss on a quiet day", "hang under load"])
+def test_summary_fits_one_screen(
+    case: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    events = [*BEFORE, observed(-85_000, "large_backend"), *CAUSES[case][0], *ELECTION, held(250, "p1", 2, held=1)]
+    (incident,) = build_incidents(events, now_ms=SERVING.time_ms + 900_000)
+    _print_incident(incident, ServiceObjectives(availability_percent=99.9), with_details=False)
+    text = capsys.readouterr().out
+    assert f"[{incident.causes[0].code}]" in text
+    assert len(text.splitlines()) <= 24, text
+    assert max(map(len, text.splitlines())) <= 80
 
 
 def test_switchover_has_no_causes_and_no_recommendations() -> None:
@@ -201,8 +268,7 @@ def test_outage_is_time_until_serving_if_no_statement_was_held() -> None:
 
 
 def test_game_day_is_the_only_cause_of_its_incident() -> None:
-    changed = event(-900, "n1", "policy.changed", 1, None, changes={"game_day_faults": "crash"})
-    before = [*BEFORE, changed, health_event(-800, "n2", "overloaded"), health_event(-700, "n2", "healthy")]
+    before = [*BEFORE, observed(-900, "memory_low")]
     assert len(build_incident([*before, *failover(0, "n1", "n2", 2)]).causes) > 1
     incident = build_incident([*before, event(-20, "n1", "game_day.started", 1), *failover(0, "n1", "n2", 2)])
     assert ["game day" in cause.message for cause in incident.causes] == [True]
@@ -210,7 +276,7 @@ def test_game_day_is_the_only_cause_of_its_incident() -> None:
 
 
 def test_settings_in_effect_are_not_recommended() -> None:
-    events = [*BEFORE, health_event(-800, "n2", "overloaded"), *failover(0, "n1", "n2", 2, quorum=ASYNC)]
+    events = [*BEFORE, *overload(-70_000), *HANG, *failover(0, "n1", "n2", 2, quorum=ASYNC)[2:]]
     events.append(held(250, "p1", 2, unknown=1))
 
     def list_settings(**changes: object) -> list[str]:
@@ -241,7 +307,7 @@ SWITCHOVER = [
 def test_clean_switchover_is_shown_without_causes_or_omitted_steps(capsys: pytest.CaptureFixture[str]) -> None:
     changed = event(-100, "n1", "policy.changed", 1, None, changes={"paused": False})
     (incident,) = build_incidents([*SWITCHOVER, changed], now_ms=changed.time_ms + 600_000)
-    _print_incident(incident, ServiceObjectives())
+    _print_incident(incident, ServiceObjectives(), with_details=True)
     text = capsys.readouterr().out
     assert "not needed" in text
     assert "not done" not in text

@@ -32,6 +32,8 @@ def postgres_address(context: DrillContext, node: str) -> tuple[str, int]:
 class KillHost(DrillAction):
     """SIGKILL of every process on a host. The kernel keeps running and resets connections."""
 
+    causes = ("dead",)
+
     role: FaultTarget
 
     @property
@@ -55,6 +57,8 @@ class KillHost(DrillAction):
 class PowerOff(DrillAction):
     """Power loss: the host stops sending packets, and no connection is reset."""
 
+    causes = ("unreachable",)
+
     role: FaultTarget
 
     @property
@@ -75,6 +79,8 @@ class PowerOff(DrillAction):
 @dataclass(frozen=True, slots=True)
 class PowerOffAllHosts(DrillAction):
     """Simultaneous power loss of the whole cluster."""
+
+    causes = ("unreachable", "dead")  # the hosts boot before PostgreSQL starts
 
     description = "power loss of all hosts"
 
@@ -97,6 +103,8 @@ class PowerOn(DrillAction):
 @dataclass(frozen=True, slots=True)
 class FreezeHost(DrillAction):
     """SIGSTOP of every process on a host. The kernel still acknowledges packets."""
+
+    causes = ("unreachable", "hung")
 
     role: FaultTarget
 
@@ -124,6 +132,8 @@ class FreezeScope(StrEnum):
 @dataclass(frozen=True, slots=True)
 class FreezeDatabase(DrillAction):
     """SIGSTOP of some or all PostgreSQL processes of a node. The agent keeps running."""
+
+    causes = ("hung",)
 
     role: FaultTarget
     scope: FreezeScope
@@ -254,6 +264,8 @@ async def _find_supervised_process(context: DrillContext, kind: ProcessKind, rol
 @dataclass(frozen=True, slots=True)
 class KillCandidate(DrillAction):
     """Second failure, timed to hit the candidate while it is being promoted."""
+
+    causes = ("dead", "unreachable")
 
     timeout_s: float = 20.0
 
@@ -410,6 +422,8 @@ class WaitForQuorumSize(DrillAction):
 @dataclass(frozen=True, slots=True)
 class CrashPostgres(DrillAction):
     """SIGKILL of all PostgreSQL processes of a node. The agent keeps running."""
+
+    causes = ("dead",)
 
     role: FaultTarget
 

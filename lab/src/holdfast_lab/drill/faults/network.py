@@ -19,6 +19,8 @@ CAUGHT_UP_BYTES = 65_536
 class PartitionHost(DrillAction):
     """Loss of all frames to and from a host, or of those in one direction."""
 
+    causes = ("unreachable",)
+
     role: FaultTarget
     direction: TrafficDirection | None = None
 

@@ -106,6 +106,8 @@ class CheckTransactionTerminated(DrillAction):
 class ShutDownHost(DrillAction):
     """Orderly shutdown of a host, in which the service manager stops the units."""
 
+    causes = ("dead", "unreachable")
+
     role: FaultTarget
 
     @property

@@ -188,6 +188,8 @@ class CancelStorm(DrillAction):
 class CrashBackend(DrillAction):
     """SIGKILL of one backend, which makes the postmaster terminate all other sessions and exit."""
 
+    causes = ("dead",)
+
     role: FaultTarget
 
     @property

@@ -17,6 +17,8 @@ from holdfast_lab.drill.scenario import DrillAction, DrillContext, FaultTarget
 class StallStorage(DrillAction):
     """Freeze of a node's file system, so that every write blocks in the kernel."""
 
+    causes = ("storage_stalled", "hung", "unreachable")  # an agent on the same volume can stop too
+
     role: FaultTarget
 
     @property
@@ -59,6 +61,8 @@ class ThawStorage(DrillAction):
 @dataclass(frozen=True, slots=True)
 class FillDisk(DrillAction):
     """Exhaustion of the free space on some nodes."""
+
+    causes = ("disk_full", "dead")  # PostgreSQL exits if it cannot write WAL
 
     roles: tuple[FaultTarget, ...]
 

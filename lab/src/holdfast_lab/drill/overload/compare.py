@@ -224,6 +224,8 @@ class CompareProtection(DrillAction):
     The protected trials come first, so that the proxies have not seen the overload before.
     """
 
+    causes = ("dead", "memory_low", "large_backend")  # some scenarios kill the primary
+
     scenarios: tuple[OverloadScenario, ...]
     has_control: bool = True
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import structlog
 
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.features.incident.analysis import Incident
 from holdfast.features.incident.operations import IncidentLog, read_incident_log, read_report_sections
 from holdfast.features.incident.outage import Outage, OutageBasis
 from holdfast.features.incident.report import render_incident_html
@@ -30,6 +32,16 @@ def compare_outage(outage: Outage | None, stall_ms: float) -> str | None:
     if abs(outage.ms - stall_ms) <= max(OUTAGE_TOLERANCE_MS, OUTAGE_TOLERANCE_RATIO * stall_ms):
         return None
     return f"the incident report gives an outage of {outage.ms} ms, but the clients measured {stall_ms:.0f} ms"
+
+
+def compare_causes(incidents: Sequence[Incident], injected: Collection[str]) -> list[str]:
+    """Return a problem for each cause whose code is not among the ``injected`` ones."""
+    return [
+        f"the report of incident {incident.number} names a cause that was not injected: {cause.message} [{cause.code}]"
+        for incident in incidents
+        for cause in incident.causes
+        if cause.code not in injected
+    ]
 
 
 async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, report_path: Path) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_count, format_duration
 from holdfast.core.model.server_rules import MemoryState, SessionSample, check_io, check_locks, check_memory
-from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.core.sql.fingerprint import fingerprint, has_proxy_mark
 from holdfast.core.sql.lexer import TokenKind, split_standard
 
 LONG_QUERY_S = 5.0
@@ -41,7 +41,6 @@ def detect_symptoms(snapshot: JsonRow) -> tuple[Finding, ...]:
         *_detect_full_scans(active, views.get("tables")),
         *_detect_io_waits(activity, active),
         *_detect_low_memory(snapshot.get("kernel")),
-        *_detect_pending_restart(_get_rows(views, "settings")),
     )
 
 
@@ -51,7 +50,8 @@ def _get_rows(views: JsonRow, name: str) -> list[JsonRow]:
 
 
 def _is_client_backend(row: JsonRow) -> bool:
-    return row.get("backend_type") == "client backend" and row.get("application_name") != "holdfast_agent"
+    is_own = row.get("application_name") == "holdfast_agent" or has_proxy_mark(str(row.get("query")))
+    return row.get("backend_type") == "client backend" and not is_own
 
 
 def _get_number(row: JsonRow, name: str) -> float:
@@ -173,7 +173,7 @@ def _detect_low_memory(kernel: JsonValue) -> Iterator[Finding]:
     yield from check_memory(MemoryState(1024 * counters.get("MemAvailable:", 0), 1024 * counters.get("MemTotal:", 0)))
     group = kernel_info.get("cgroup")
     killed = _parse_kernel_counters(group.get("memory.events")).get("oom_kill", 0) if isinstance(group, dict) else 0
-    if killed:
+    if killed:  # not an error, and so no cause: the counter has no times
         message = f"the OOM killer had killed {format_count(killed)} of the processes in the cgroup"
         yield Finding("memory_low", Severity.WARNING, message)
 
@@ -182,10 +182,3 @@ def _parse_kernel_counters(text: JsonValue) -> dict[str, int]:
     """Parse lines of the form ``name number …``."""
     lines = [line.split() for line in text.splitlines()] if isinstance(text, str) else []
     return {fields[0]: int(fields[1]) for fields in lines if len(fields) > 1 and fields[1].isdigit()}
-
-
-def _detect_pending_restart(settings: Sequence[JsonRow]) -> Iterator[Finding]:
-    names = sorted(str(row.get("name")) for row in settings if row.get("pending_restart") is True)
-    if names:
-        message = f"changed settings were pending a restart: {', '.join(names)}"
-        yield Finding("pending_restart", Severity.WARNING, message)

@@ -22,18 +22,22 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.core.model.formatting import format_duration
+from holdfast.core.model.formatting import fold_statement, format_duration
 from holdfast.features.incident.commands.lost import print_clients
 from holdfast.features.incident.commands.playbook import render_steps
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.cluster.failover_history import HistoryEntry
+    from holdfast.core.model.findings import Finding
     from holdfast.features.incident.analysis import Incident
     from holdfast.features.incident.operations import IncidentLog
     from holdfast.features.incident.slo_impact import ServiceObjectives
 
 _UNITS_MS = {"ms": 1, "s": 1000, "min": 60_000}
+_MAX_BRIEF_CAUSES = 2
+_MAX_BRIEF_LENGTH = 110
+"""Limits with which the summary of an incident fits a terminal of 80 columns and 24 lines."""
 
 number_argument = click.argument("number", type=int, required=False)
 
@@ -105,6 +109,7 @@ def list_incidents(as_json: bool) -> None:
 @incident.command("show")
 @number_argument
 @objectives_options
+@click.option("--details", is_flag=True, help="Add the steps, timing, evidence, changes, recommendations and timeline.")
 @click.option("--follow", is_flag=True, help="Show only the steps, and refresh them until they finish.")
 @cluster_options
 @json_option
@@ -113,10 +118,11 @@ def show(
     rto_ms: int | None,
     rpo_ms: int | None,
     availability: float | None,
+    details: bool,
     follow: bool,
     as_json: bool,
 ) -> None:
-    """Show an incident: summary, steps, timing, probable causes, recent changes, recommendations and timeline.
+    """Show the summary and the probable causes of an incident.
 
     NUMBER defaults to the latest incident. The steps are F (failover), A (pools shed), I (isolate), L (load shed), O
     (offline snapshot), V (verify data), E (ease traffic back) and R (report). Each is shown with its
@@ -133,7 +139,7 @@ def show(
     if as_json:
         print_json({**_serialize_incident(selected, objectives), "source": "dcs" if log.from_dcs else "agents"})
         return
-    _print_incident(selected, objectives)
+    _print_incident(selected, objectives, with_details=details)
     _warn_if_dcs_unavailable(log)
 
 
@@ -287,24 +293,45 @@ def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> di
     }
 
 
-def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
+def _print_incident(selected: Incident, objectives: ServiceObjectives, *, with_details: bool) -> None:
     from holdfast.features.incident.analysis import describe_against_objectives
+    from holdfast.features.incident.playbook import StepState
 
     echo(f"Incident {selected.number}, {format_timestamp(selected.history.began_at_ms)}\n")
     for line in (*selected.summary, *describe_against_objectives(objectives, selected)):
         echo(f"  {line}")
+    if selected.has_failure:
+        _print_causes(selected.causes, with_details=with_details)
+    if with_details:
+        _print_details(selected, objectives)
+        return
+    omitted = [s.step.name for s in selected.steps if s.state is StepState.NOT_DONE and s.step.letter != "R"]
+    if omitted:
+        echo(f"\nSteps not done: {', '.join(omitted)}.")
+    echo(expand_commands(f"\nFor more, add --details, or run `holdfast incident report {selected.number}`."))
+
+
+def _print_causes(causes: Sequence[Finding], *, with_details: bool) -> None:
+    echo("\nProbable causes")
+    if not causes:
+        echo("  The event log shows no probable cause.")
+    elif with_details:
+        echo("\n".join(format_finding(cause, "  ") for cause in causes), wrap=False)
+    else:
+        echo(format_finding(replace(causes[0], detail=""), "  "), wrap=False)
+        for cause in causes[1:_MAX_BRIEF_CAUSES]:
+            echo(f"  {cause.severity.name}: {fold_statement(cause.message, _MAX_BRIEF_LENGTH)} [{cause.code}]")
+        if omitted := causes[_MAX_BRIEF_CAUSES:]:
+            echo(f"  and {len(omitted)} more")
+
+
+def _print_details(selected: Incident, objectives: ServiceObjectives) -> None:
     echo("\nSteps")
     _print_steps(selected)
     echo("\nTime by phase")
     for phase in selected.phases:
         echo(f"  {phase.name:8}  {format_duration(phase.ms):>9}  {phase.description}")
     _print_classes(selected, objectives)
-    if selected.has_failure:
-        echo("\nProbable causes")
-        for cause in selected.causes:
-            echo(format_finding(cause, "  "), wrap=False)
-        if not selected.causes:
-            echo("  The event log shows no probable cause.")
     echo("\nRecent configuration changes")
     for change in selected.changes:
         author = f", by {change.author}" if change.author else ""

@@ -11,7 +11,7 @@ import structlog
 
 from holdfast.api.service import AgentContext
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.sql.fingerprint import Fingerprint, fingerprint
+from holdfast.core.sql.fingerprint import Fingerprint, fingerprint, has_proxy_mark
 from holdfast.features.monitoring.advisor.queries import suggest_index
 from holdfast.features.monitoring.advisor.slow_statements import (
     STATEMENTS_MAX,
@@ -90,6 +90,8 @@ class IndexAdvisor:
                 await self._analyze(self._pending.popleft())
 
     async def _analyze(self, request: _PlanRequest) -> None:
+        if has_proxy_mark(request.text):
+            return
         try:
             async with asyncio.timeout(INDEX_ADVICE_TIMEOUT_MS / 1000):
                 proposal = await suggest_index(self._instance, request.database, request.user, request.text, _SETTINGS)

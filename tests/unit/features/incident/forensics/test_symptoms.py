@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from pydantic import JsonValue
 
+from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.symptoms import encode_symptoms
 from holdfast.features.incident.analysis import build_incidents
@@ -102,7 +103,7 @@ def test_checkpoint_io_contention_is_reported() -> None:
     assert detect(activity=[syncing, *waiting[2:]]) == []
 
 
-def test_memory_shortage_and_pending_restart_are_reported() -> None:
+def test_memory_shortage_is_reported() -> None:
     kernel: JsonValue = {
         "meminfo": "MemTotal: 8388608 kB\nMemFree: 1 kB\nMemAvailable: 131072 kB\n",
         "cgroup": {"group": "0::/a", "memory.events": "low 0\noom 3\noom_kill 2\n"},
@@ -112,40 +113,22 @@ def test_memory_shortage_and_pending_restart_are_reported() -> None:
         "128.0 MiB of 8.0 GiB of memory are available",
         "the OOM killer had killed 2 of the processes in the cgroup",
     ]
-    rows = [{"name": "max_connections", "pending_restart": True}, {"name": "work_mem", "pending_restart": False}]
-    (symptom,) = detect(settings=rows)
-    assert symptom.message == "changed settings were pending a restart: max_connections"
+    assert [f.is_serious for f in detected] == [True, False]
 
 
-def test_incident_causes_include_symptoms_of_old_primary() -> None:
-    detail: JsonValue = [
-        {"kind": "long_query", "message": "a statement had run for 9 s"},
-        {"sign": "unheard", "message": "of"},
-    ]
-    history = [
-        CREATED,
-        SERVING,
-        event(-20_000, "n1", "primary.symptoms_detected", 1, None, reason="it is hung", symptoms=detail),
-        event(-30_000, "n2", "primary.symptoms_detected", 1, None, reason="not the one", symptoms=detail),
-        *failover(0, "n1", "n2", 2),
-    ]
-    (incident,) = build_incidents(history)
-    (detected,) = [c for c in incident.causes if c.code == "long_query"]
-    assert (detected.message, detected.detail) == ("a statement had run for 9 s", "seen by n1, 20.00 s before")
-    assert "EXPLAIN" in detected.remedy
-    assert "holdfast config policy set admission=true throttling=on" in [g.command for g in incident.recommendations]
+def test_statement_of_a_proxy_is_no_symptom() -> None:
+    assert detect(activity=[session(1, "WITH /* holdfast */ objects AS (SELECT) SELECT", query_s=9.0)]) == []
+    assert detect(activity=[session(1, "SELECT /* holdfast: class=background */ 1", query_s=9.0)]) != []
 
 
-def test_old_or_unrelated_symptoms_yield_no_recommendation() -> None:
-    detail: JsonValue = [{"kind": "lock_holder", "message": "2 sessions waited"}]
-    old = event(-20 * 60_000, "n1", "primary.symptoms_detected", 1, None, reason="it was hung", symptoms=detail)
-    for symptom_event, is_reported in (
-        (old, False),
-        (event(-1, "n1", "primary.symptoms_detected", 1, None, symptoms=detail), True),
-    ):
-        (incident,) = build_incidents([CREATED, SERVING, symptom_event, *failover(0, "n1", "n2", 2)])
-        assert any("lock_timeout" in g.description for g in incident.recommendations) is is_reported
-        assert not any("throttling" in g.command for g in incident.recommendations)
+def test_causes_include_only_the_snapshot_of_the_old_primary() -> None:
+    def snapshot(at: int, node: str) -> Event:
+        symptoms: JsonValue = [{"kind": "memory_low", "severity": "error", "message": node}, {"sign": "unheard"}]
+        return event(at, node, "primary.symptoms_detected", 1, None, symptoms=symptoms)
+
+    snapshots = [snapshot(-20_000, "n1"), snapshot(-10_000, "n2")]
+    (incident,) = build_incidents([CREATED, SERVING, *snapshots, *failover(0, "n1", "n2", 2)])
+    assert [(c.message, c.detail) for c in incident.causes[1:]] == [("n1", "seen by n1, 20.00 s before")]
 
 
 def test_unknown_outcomes_recommend_commit_tracking() -> None:
@@ -156,29 +139,16 @@ def test_unknown_outcomes_recommend_commit_tracking() -> None:
 
 
 def test_incident_causes_include_the_findings_of_the_periodic_check() -> None:
-    finding = Finding("connections_exhausted", Severity.ERROR, "97 of 97 connections are in use", subject="n1")
+    finding = Finding("large_backend", Severity.ERROR, "backend 7 uses 6.0 GiB", subject="n1")
     observed = event(-60_000, "n1", "health.observed", 1, None, symptoms=encode_symptoms([finding]))
     (incident,) = build_incidents([CREATED, SERVING, observed, *failover(0, "n1", "n2", 2)])
     assert replace(finding, detail="seen by n1, 1 min 0 s before") in incident.causes
 
 
-@pytest.mark.parametrize(
-    ("minutes", "source", "is_cause"), [(-1, "n1", True), (-61, "n1", True), (-80, "n1", False), (-1, "n2", False)]
-)
-def test_recent_index_suggestion_of_old_primary_is_a_cause(minutes: int, source: str, is_cause: bool) -> None:
-    detail = {"statement_id": "5c1f", "statement": "select from t where a = ?", "index": "public.t (a)"}
-    suggested = event(minutes * 60_000, source, "index.suggested", 1, None, **detail)
-    (incident,) = build_incidents([CREATED, SERVING, suggested, suggested, *failover(0, "n1", "n2", 2)])
-    causes = [cause for cause in incident.causes if cause.code == "missing_index"]
-    assert len(causes) == is_cause
-    for cause in causes:
-        assert cause.message.endswith("public.t (a): select from t where a = ?")
-        assert "holdfast check index migration 5c1f" in cause.remedy
-
-
 def test_index_suggestion_during_the_overload_that_began_an_incident_is_a_cause() -> None:
     slow = event(-30_000, "n2", "health_status.changed", 1, "health.slow", about="n1", state="overloaded")
     suggested = event(-15_000, "n1", "index.suggested", 1, None, statement_id="5c1f")
-    (incident,) = build_incidents([CREATED, SERVING, slow, suggested, *failover(0, "n1", "n2", 2)])
+    hung = event(0, "n2", "health_status.changed", 1, "health.no-commit", about="n1", state="hung")
+    (incident,) = build_incidents([CREATED, SERVING, slow, suggested, hung, *failover(0, "n1", "n2", 2)[2:]])
     assert incident.history.began_at_ms == slow.time_ms
     assert "missing_index" in [cause.code for cause in incident.causes]
