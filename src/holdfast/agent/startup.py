@@ -13,6 +13,7 @@ from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.core.model.host_facts import MAX_TESTED_MAJOR
 from holdfast.dcs.interface import Dcs
 from holdfast.postgres.config import CONF_FILE
 from holdfast.postgres.installation import find_installation
@@ -39,6 +40,8 @@ def create_server(settings: NodeSettings) -> Server:
     _require_adopted(postgres.data_dir, state_dir)
     major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
+    if installation.major > MAX_TESTED_MAJOR:
+        log.warning("postgres.untested_version", installation=str(installation), newest_tested=MAX_TESTED_MAJOR)
     server = Server(postgres, name, installation, settings.timeouts, state_dir)
     server.instance.layout.repair_modes()  # a rewind can precede the first start
     revoke_group_access(state_dir, server.instance.user)

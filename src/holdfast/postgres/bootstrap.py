@@ -10,6 +10,7 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEn
 from holdfast.core.model.sizing import SIZING_PARAMETER
 from holdfast.postgres.capacity import has_known_capacity
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
+from holdfast.postgres.installation import require_tested_or_allowed
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout, read_system_identifier
 from holdfast.postgres.locales import build_locale_variables
@@ -52,9 +53,10 @@ _INITDB_OPTIONS = ("--username=postgres", "--auth=trust", "--data-checksums", "-
 async def initialize(instance: Instance) -> None:
     """Create a new database cluster in the data directory, atomically.
 
-    Raises `ConfigurationError` if the directory is not empty, and `HostEnvironmentError` or `PostgresError` if a
-    program fails.
+    Raises `ConfigurationError` if the directory is not empty or the version is not allowed, and
+    `HostEnvironmentError` or `PostgresError` if a program fails.
     """
+    require_tested_or_allowed(instance.installation, instance.settings)
     layout = instance.layout
     superuser = read_secret(instance.settings.superuser_password_file, "postgres.superuser_password_file")
     replication = read_secret(instance.settings.replication_password_file, "postgres.replication_password_file")

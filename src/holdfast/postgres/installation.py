@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.host_facts import MAX_TESTED_MAJOR
 from holdfast.system.account import OsUser, resolve_os_user
 from holdfast.system.file_status import find_paths, is_directory, path_exists
 from holdfast.system.files import make_directory, remove_durably, write_durably
@@ -114,6 +115,20 @@ def require_installation(
             "Kubernetes, use an image that has it"
         )
     return found
+
+
+def require_tested_or_allowed(installation: Installation, settings: PostgresSettings) -> None:
+    """Raise `ConfigurationError` for an untested major version to which the operator has not consented.
+
+    Call it only before a cluster begins to use a version. A start, a clone or a failover must not depend on it.
+    """
+    major = installation.major
+    if major > MAX_TESTED_MAJOR and major != settings.allow_untested_version:
+        raise ConfigurationError(
+            f"{installation} is not tested with this release of Holdfast, so a failover may not work: use version "
+            f"{MIN_MAJOR_VERSION} to {MAX_TESTED_MAJOR}, or accept the risk with postgres.allow_untested_version = "
+            f"{major} in each agent's file, and restart the agents"
+        )
 
 
 def remember_installation(state_dir: Path, installation: Installation) -> None:

@@ -35,7 +35,8 @@ _POLL_QUERY = f"""
 WITH seen AS MATERIALIZED (
   SELECT pg_is_in_recovery() AS standby,
          max(wait_event) FILTER (WHERE backend_type = 'startup') AS startup_waits_for,
-         bool_or(wait_event LIKE 'RecoveryConflict%' OR wait_event_type IN ('Lock', 'BufferPin'))
+         bool_or(wait_event LIKE 'RecoveryConflict%' OR wait_event = 'BufferCleanup'
+                 OR wait_event_type IN ('Lock', 'BufferPin'))
            FILTER (WHERE backend_type = 'startup') AS replay_blocked,
          array_agg(pid) FILTER (WHERE backend_type = 'walreceiver') AS walreceivers,
          max(wait_event) FILTER (WHERE backend_type = 'walreceiver') AS walreceiver_waits_for,

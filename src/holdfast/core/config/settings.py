@@ -230,6 +230,8 @@ class PostgresSettings(ListeningSection):
     bin_dir: Path | None = None
     """Directory of the PostgreSQL programs. If it is unset or of another major version than the data, they are
     detected automatically."""
+    allow_untested_version: int | None = None
+    """Major version that a cluster may be created with, adopted with or upgraded to, although it is not tested."""
     port: Port = Field(ge=1, le=65535)
     """PostgreSQL port."""
     socket_dir: Path

@@ -202,7 +202,8 @@ class RecoveryState:
     @property
     def has_conflict(self) -> bool:
         """True if replay waits for a query."""
-        return self.wait_event.startswith(("IPC/RecoveryConflict", "Lock/", "BufferPin/"))
+        # PostgreSQL 19 has renamed the wait for a buffer pin.
+        return self.wait_event.startswith(("IPC/RecoveryConflict", "Lock/", "BufferPin/", "Buffer/BufferCleanup"))
 
 
 @dataclass(frozen=True, slots=True)

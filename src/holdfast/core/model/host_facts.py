@@ -9,6 +9,9 @@ from holdfast.core.model.json_record import JsonRecord
 
 HOST_FACTS_PATH: Final = "/host"
 
+MAX_TESTED_MAJOR: Final = 18
+"""The newest major version of PostgreSQL on which the tests run."""
+
 
 @dataclass(frozen=True, slots=True)
 class DiskFacts:

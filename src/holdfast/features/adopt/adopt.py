@@ -70,6 +70,7 @@ from holdfast.postgres.config import (
     read_secret,
 )
 from holdfast.postgres.epochs import record_epoch_start
+from holdfast.postgres.installation import require_tested_or_allowed
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import PATRONI_FILES
 from holdfast.postgres.poll import poll_server
@@ -178,8 +179,9 @@ class _NodeAdoption:
         return sorted({sender.address for sender in self.facts.senders if sender.address})
 
     async def check_settings(self) -> list[str]:
-        """Return the reasons why the agent could not manage the server as it is running."""
+        """Return the reasons why the agent could not manage the server as it is. Raises `ConfigurationError`."""
         postgres = self.settings.postgres
+        require_tested_or_allowed(self.server.instance.installation, postgres)
         facts = self.facts
         reasons = []
         if self.plan.node not in self.settings.cluster.nodes:

@@ -20,7 +20,13 @@ from holdfast.features.upgrade.node import FirstNode
 from holdfast.features.upgrade.timeouts import UpgradeCopyTimeouts
 from holdfast.features.upgrade.types import DatabaseFacts, Refusal, ServerFacts
 from holdfast.postgres.config import DEFAULTS, MANAGED_SETTINGS
-from holdfast.postgres.installation import Installation, ensure_readable, find_default_installation, inspect_bin_dir
+from holdfast.postgres.installation import (
+    Installation,
+    ensure_readable,
+    find_default_installation,
+    inspect_bin_dir,
+    require_tested_or_allowed,
+)
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.volumes import is_empty
 from holdfast.system.file_status import path_exists
@@ -102,6 +108,7 @@ async def check_source(
     allow_materialized_views: bool,
 ) -> tuple[PreflightResult, ServerFacts]:
     """Inspect the source, and upgrade a copy of its schema on this host."""
+    require_tested_or_allowed(node.new, node.settings.postgres)
     progress("checking the source")
     async with open_primary(source) as (_, worker):
         primary = await worker.open(CopySource, "postgres")

@@ -8,7 +8,7 @@ from typing import Final
 
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity, sort_findings
-from holdfast.core.model.host_facts import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
+from holdfast.core.model.host_facts import MAX_TESTED_MAJOR, CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.dcs.etcd_version import SECURE_RELEASES, parse_version, survives_kill
 from holdfast.features.monitoring.doctor.types import ClusterFacts, EtcdFacts, ListenerFacts, ProxyFacts, TlsState
@@ -292,6 +292,9 @@ def _check_postgres(name: str, postgres: PostgresFacts) -> Finding:
     if postgres.data_major not in (None, major):
         message = f"the data directory has version {postgres.data_major}, but the programs have {major}.{minor}"
         return check.error(message, f"Set postgres.bin_dir to the programs of PostgreSQL {postgres.data_major}.")
+    if major > MAX_TESTED_MAJOR:
+        message = f"PostgreSQL {major} is not tested with this release of Holdfast"
+        return check.warning(message, f"Upgrade Holdfast. The newest version that it tests is {MAX_TESTED_MAJOR}.")
     return check.passed(f"PostgreSQL {major}.{minor} is installed")
 
 

@@ -63,6 +63,7 @@ from holdfast.postgres.installation import (
     forget_newer_installations,
     remember_installation,
     require_installation,
+    require_tested_or_allowed,
 )
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server
@@ -336,7 +337,10 @@ class UpgradeService:
 
     async def _check(self, request: UpgradeRequest) -> NodeUpgradeStatus:
         new = await self._find_programs(request)
-        check = None if new.major == self._instance.installation.major else await self._build_node(new).check()
+        check = None
+        if new.major != self._instance.installation.major:
+            require_tested_or_allowed(new, self._instance.settings)
+            check = await self._build_node(new).check()
         return replace(self.get_status(), new_major=new.major, check=check)
 
     async def _join(self, request: UpgradeRequest) -> Observation:

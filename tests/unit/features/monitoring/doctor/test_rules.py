@@ -75,6 +75,10 @@ CASES = [
     (host(postgres=replace(POSTGRES, version=(17, 3))), "warning postgresql_versions"),
     (host(postgres=replace(POSTGRES, version=(16, 2), data_major=None)), "error postgresql_versions"),
     (host(postgres=replace(POSTGRES, data_major=16)), "error postgresql_programs"),
+    (
+        replace(HEALTHY, agents={"n1": replace(AGENT, host=replace(HOST, postgres=PostgresFacts("db", 1, (99, 0))))}),
+        "warning postgresql_programs",
+    ),
     (host(postgres=replace(POSTGRES, version=None, problem="none")), "error postgresql_programs"),
     (host(postgres=None, disks=(), overcommit_mode=0), ""),
     (host(postgres=replace(POSTGRES, backup_problem="")), ""),

@@ -81,6 +81,7 @@ def test_cause_on_the_primary_is_named(primary: NodeFacts, cause: str, text: str
         ((CURRENT,), RecoveryState(0, 0, paused=True), None, "replay_paused"),
         ((BEHIND,), RecoveryState(0, 0, apply_delay_ms=60_000), None, "replay_delayed"),
         ((BEHIND,), RecoveryState(0, 0, wait_event="Lock/relation"), (9e6, 1e6), "replay_conflict"),
+        ((BEHIND,), RecoveryState(0, 0, wait_event="Buffer/BufferCleanup"), (9e6, 1e6), "replay_conflict"),
     ],
 )
 def test_cause_of_lag_is_named(
