@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.features.deploy.apply.parsing import load_declaration
 from shop_drills.load import Replies, Reply
 from shop_drills.peak_hour.checks import MissingResponseError, ServerSample, check_ramp, check_shedding
+from shop_drills.peak_hour.scenario import CLUSTER_FILE, build_declaration
 
 
 def sample_steps(*steps: int) -> list[ServerSample]:
@@ -55,3 +58,17 @@ def test_refusals_beside_checkouts_are_shedding() -> None:
 def test_other_answers_are_no_shedding(updates: Replies, stored: range, checkouts: Replies, problem: str) -> None:
     with pytest.raises(MissingResponseError, match=problem):
         check_shedding(updates, stored, checkouts, 2, 0)
+
+
+def test_cluster_file_has_the_full_response_and_the_drill_shortens_only_its_times() -> None:
+    declaration = load_declaration(CLUSTER_FILE)
+    assert declaration.policy is not None
+    policy = DEFAULT_POLICY.with_changes(declaration.policy)
+    assert (policy.shed_min_duration_s, policy.ramp_min_duration_s) == (300, 900)
+    assert policy.stale_cache_mib > 0
+    assert all(traffic_class.statement_timeout_ms for traffic_class in policy.get_traffic_classes().values())
+    assert build_declaration(None) == {
+        "name": "main",
+        "hooks": {"firewall": True, "snapshot": "btrfs"},
+        "policy": {**declaration.policy, "shed_min_duration_s": 20, "ramp_min_duration_s": 48},
+    }

@@ -12,7 +12,7 @@ from shop_drills.load import Replies
 
 SHED_S: Final = 20
 RAMP_S: Final = 48
-"""The operator's policy, in place of 5 and 15 minutes."""
+"""In place of the 5 and 15 minutes in the cluster file."""
 RAMP_CLIENTS: Final = 80
 _RAMP_PERCENTS: Final = (10, 20, 40, 80)
 FULL_LOAD: Final = 72

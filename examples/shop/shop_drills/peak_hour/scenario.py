@@ -11,13 +11,15 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import psycopg
+import yaml
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.errors import HoldfastError
+from holdfast.features.incident.operations import read_incident_log
 from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.applications.checks import SCHEMA, DrillEvent, check_requests
@@ -26,11 +28,19 @@ from holdfast_lab.drill.applications.load import CLIENTS, Application, LoadConte
 from holdfast_lab.drill.applications.scenario import build_connection_variables, fetch_stored_rows
 from holdfast_lab.drill.campaign import archive_logs
 from holdfast_lab.drill.errors import FaultInjectionError, list_messages
-from holdfast_lab.drill.hosts.cluster import DATA_DIR, WRITE_PORT, HostCluster, add_setting, host_cluster
+from holdfast_lab.drill.hosts.cluster import (
+    DATA_DIR,
+    DECLARATION_FILE,
+    WRITE_PORT,
+    HostCluster,
+    add_setting,
+    host_cluster,
+)
 from holdfast_lab.drill.hosts.namespaces import add_client_address
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR, Volume, VolumeKind
 from holdfast_lab.drill.overload.cpu_affinity import pin_process
+from holdfast_lab.drill.results.incident_reports import compare_causes
 from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.drill.starvation.busy_processes import get_starved_cpu, read_cpu_share_percent
@@ -48,6 +58,7 @@ from shop_drills.peak_hour.checks import ServerSample, require
 from shop_drills.spawner import open_spawner
 from shop_drills.trial import Trial
 
+CLUSTER_FILE: Final = Path(__file__).parents[2] / "deploy" / "cluster.yml"
 _TIMEOUTS: Final = DrillTimeouts()
 _ERRORS: Final = (HoldfastError, psycopg.Error, aiohttp.ClientError, OSError)
 _PRIMARY: Final = "n1"
@@ -66,6 +77,7 @@ _QUERY_SESSIONS: Final = 12
 _SATURATION_S: Final = 30
 _MAX_SHARE_PERCENT: Final = 25
 """Share of a CPU above which a backend had too few competitors, so that the run proves nothing."""
+_INJECTED_CAUSES: Final = ("hung", "missing_index", "primary_degraded", "identical_queries", "full_scan", "long_query")
 _TARGET_STALL_S: Final = 5
 _POLL_INTERVAL_S: Final = 0.05
 _CONTROL_FILE: Final = "global/pg_control"
@@ -392,6 +404,8 @@ class _PeakHourRun:
         hint = re.search(r"public\.visits \(customer_id\).*?`holdfast (check index migration \w+)`", causes, re.DOTALL)
         if hint is None:
             raise checks.MissingResponseError("the report's causes do not name the index")
+        problems = compare_causes((await read_incident_log(self._cluster)).incidents, _INJECTED_CAUSES)
+        require(not problems, "; ".join(problems))
         await self._shop.query(await _run_command(self._cluster, *hint[1].split()))
         require("Index" in str(await self._shop.query(f"EXPLAIN {_QUERY}")), "the query does not use the new index")
         return "names the query and the index on visits (customer_id), which it then uses"
@@ -403,29 +417,38 @@ class _PeakHourRun:
         (self._shop.directory / "observations.log").write_text("\n".join([*lines, f"firewall {self._filtered_s}\n"]))
 
 
-async def _install_cluster(cluster: HostCluster, without: str | None) -> None:
+async def _install_cluster(cluster: HostCluster) -> None:
     add_client_address(observers.INVESTIGATOR_ADDRESS)
     for name, host in cluster.hosts.items():
         config = host.path(f"/root/{name}/config/agent.toml")
         add_setting(config, "isolation", "investigator_addresses", [f"{observers.INVESTIGATOR_ADDRESS}/32"])
     await cluster.install()
-    policy = {"shedding": f"shed_min_duration_s={checks.SHED_S}", "ramp": f"ramp_min_duration_s={checks.RAMP_S}"}
-    settings = [setting for response, setting in policy.items() if response != without]
+    await _run_command(cluster, "apply", str(cluster.bed.root / DECLARATION_FILE))
+
+
+def build_declaration(without: str | None) -> dict[str, Any]:
+    """Return `CLUSTER_FILE` without its hosts and a disabled response, and with the times of the drill."""
+    declaration: dict[str, Any] = yaml.safe_load(CLUSTER_FILE.read_text())
+    del declaration["hosts"]
+    policy = declaration["policy"]
+    policy["shed_min_duration_s"] = 0 if without == "shedding" else checks.SHED_S
+    policy["ramp_min_duration_s"] = 0 if without == "ramp" else checks.RAMP_S
     if without == "ramp":
-        settings.append("ramp_start_percent=100")
-    await _run_command(cluster, "config", "policy", "set", *settings)
+        policy["ramp_start_percent"] = 100
+    if without == "isolation":
+        del declaration["hooks"]["firewall"]
+    if without == "snapshot":
+        del declaration["hooks"]["snapshot"]
+    return declaration
 
 
 async def run_peak_hour(options: StandaloneOptions) -> PeakHourResult:
     """Run the drill once, and save its logs. Raises `HoldfastError` if a prerequisite is missing."""
     await asyncio.to_thread(_HIKARI.find_version)
     options.report_dir.mkdir(parents=True, exist_ok=True)
-    hooks: dict[str, str | bool] = {"firewall": options.without != "isolation"}
-    if options.without != "snapshot":
-        hooks["snapshot"] = "btrfs"
     hosts = host_cluster(
         progress=options.report,
-        declaration={"hooks": hooks},
+        declaration=build_declaration(options.without),
         volumes=dict.fromkeys((_PRIMARY, *_STANDBYS), Volume(VolumeKind.BTRFS, 4096)),
         install=False,
     )
@@ -434,7 +457,7 @@ async def run_peak_hour(options: StandaloneOptions) -> PeakHourResult:
         shop.directory.mkdir(parents=True)
         run = _PeakHourRun(cluster, shop, options)
         try:
-            await _install_cluster(cluster, options.without)
+            await _install_cluster(cluster)
             await run.execute()
         except* _ERRORS as errors:
             run.result.problems += [f"the drill could not be completed: {text}" for text in list_messages(errors)]

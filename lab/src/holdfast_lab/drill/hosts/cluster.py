@@ -40,6 +40,8 @@ PROXY_HOSTS = ("p1", "p2")
 WITNESS_HOST = "w1"
 SIDECAR_HOST = "app1"
 POSTGRES_PORT = 5432
+DECLARATION_FILE = "cluster.json"
+"""Name of the cluster file in the test bed's directory, if `host_cluster` was given a declaration."""
 WRITE_PORT = 6432
 READ_PORT = 6433
 API_PORT = 8008
@@ -332,7 +334,7 @@ def _write_cluster_file(bed: Bed, hosts: Sequence[Host], declaration: Mapping[st
     kinds: dict[str, dict[str, object]] = {name: {"kind": "proxy"} for name in PROXY_HOSTS}
     kinds[SIDECAR_HOST] = {"kind": "proxy", "roles": [APP_USER]}
     declared = {host.name: {"address": host.address, **kinds.get(host.name, {"kind": "node"})} for host in hosts}
-    path = bed.root / "cluster.json"
+    path = bed.root / DECLARATION_FILE
     path.write_text(json.dumps({"name": CLUSTER_NAMES[bed.region], "hosts": declared, **declaration}))
     return path
 
