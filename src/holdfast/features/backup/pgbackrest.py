@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 import struct
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -140,6 +140,11 @@ class PgBackRest:
         entries = [entry for entry in info["backup"] if entry["database"]["id"] == info["db"][-1]["id"]]
         return [_parse_backup(entry) for entry in entries if entry.get("lsn", {}).get("stop")]
 
+    async def read_tablespaces(self, label: str) -> dict[str, str]:
+        """Return the locations that a backup's tablespaces had, by OID."""
+        (entry,) = (await self._read_info(f"--set={label}"))["backup"]
+        return {str(tablespace["oid"]): tablespace["destination"] for tablespace in entry.get("tablespace") or ()}
+
     async def list_labels(self) -> set[str]:
         """Return the labels of all backups that have files, including interrupted ones."""
         names = await self.store.list_objects(f"backup/{self.stanza}")
@@ -152,13 +157,15 @@ class PgBackRest:
         tablespace_dir: Path,
         progress: ProgressCallback,
         *,
+        locations: Mapping[str, Path] | None = None,
         is_delta: bool = False,
         working_dir: Path | None = None,
     ) -> int:
         """Write a backup's files, without recovery settings, and return the number that were already correct.
 
-        ``data_dir`` exists, and is empty unless ``is_delta``. Tablespaces go below ``tablespace_dir``. Both paths are
-        absolute. The program outlives a caller that is killed; `kill_programs_in` finds it by ``working_dir``.
+        ``data_dir`` exists, and is empty unless ``is_delta``. A tablespace goes to its entry in ``locations``, by OID,
+        or else below ``tablespace_dir``. All paths are absolute. The program outlives a caller that is killed;
+        `kill_programs_in` finds it by ``working_dir``.
         """
         reused_files = 0
 
@@ -170,6 +177,9 @@ class PgBackRest:
         # --type=preserve would omit postgresql.auto.conf. The timeline to replay need not be the latest.
         options = [f"--set={label}", f"--pg1-path={data_dir}", "--target-timeline=current"]
         options.append(f"--tablespace-map-all={tablespace_dir}")
+        if locations:  # pgBackRest refuses a mapping for a tablespace that the backup lacks
+            mapped = sorted(locations.keys() & await self.read_tablespaces(label))
+            options += [f"--tablespace-map={oid}={locations[oid]}" for oid in mapped]
         if is_delta:
             options.append("--delta")
         await self._run(f"restore backup {label}", ["restore", *options], on_line=read_line, working_dir=working_dir)
@@ -232,8 +242,8 @@ class PgBackRest:
             write_atomically(path, content, None)
         return directory
 
-    async def _read_info(self) -> dict[str, Any]:
-        (stanza,) = json.loads((await self._run("list the backups", ["info", "--output=json"])).stdout)
+    async def _read_info(self, *options: str) -> dict[str, Any]:
+        (stanza,) = json.loads((await self._run("list the backups", ["info", "--output=json", *options])).stdout)
         if not stanza["db"]:  # `info` succeeds even if it cannot read the repository
             raise self._build_error("list the backups", " ".join(stanza["repo"][0]["status"]["message"].split()))
         return dict(stanza)

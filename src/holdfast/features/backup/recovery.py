@@ -17,7 +17,7 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -54,7 +54,7 @@ from holdfast.postgres.isolated_server import (
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import OWNERSHIP_CHECKS
-from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, merge_missing, read_tablespace_links
+from holdfast.postgres.volumes import LOST_AND_FOUND, list_entries, merge_missing, read_tablespace_links
 from holdfast.postgres.wal.timelines import (
     find_timeline_at,
     format_history_name,
@@ -101,6 +101,8 @@ class Recovery:
         self.wal = wal
         self.server = server
         self._tablespace_dir = server.work_dir / "tablespaces"
+        self.locations: Mapping[str, Path] = {}
+        """The directories, by OID, of tablespaces that do not go below the common one. No server may use them."""
         self._progress = progress
         self.pins = AsyncExitStack()
 
@@ -132,9 +134,9 @@ class Recovery:
             if any(not entry.name.startswith((LOST_AND_FOUND, CLAIM_PREFIX)) for entry in list_entries(directory)):
                 raise ConfigurationError(f"{directory} is not empty: a restore overwrites nothing; choose another one")
             make_directory(directory, server.user)
-        if backup.size_bytes > (
-            free_bytes := get_free_bytes(server.data_dir) + _get_other_free(server, tablespace_dir)
-        ):
+        destinations = (server.data_dir, tablespace_dir, *self.locations.values())
+        free_bytes = sum({path.stat().st_dev: get_free_bytes(path) for path in destinations}.values())
+        if backup.size_bytes > free_bytes:
             raise HostEnvironmentError(
                 f"not enough space to restore backup {backup.label} to {server.data_dir}: {backup.size_bytes:,} bytes "
                 f"needed, {free_bytes:,} free. Use a file system with more space"
@@ -151,6 +153,7 @@ class Recovery:
                 staging_dir,
                 tablespace_dir,
                 lambda fraction: self._progress(stage, fraction),
+                locations=self.locations,
                 working_dir=server.work_dir,
             )
         except BackupError as error:
@@ -163,9 +166,9 @@ class Recovery:
         await run_in_thread(merge_missing, staging_dir, server.data_dir)
         await run_in_thread(shutil.rmtree, staging_dir)
         for oid, location in read_tablespace_links(server.data_dir).items():
-            if not location.is_relative_to(tablespace_dir.resolve()):
+            if location != self.locations.get(oid) and not location.is_relative_to(tablespace_dir.resolve()):
                 raise BackupError(f"tablespace {oid} still points to {location}, which may be in use. Report this bug")
-        for directory in (server.data_dir, tablespace_dir):
+        for directory in destinations:
             await run_in_thread(change_owner, directory, server.user)
         return await self._replace_configuration(plan)
 
@@ -186,11 +189,11 @@ class Recovery:
     async def replay(self, plan: RestorePlan, settings: Mapping[str, str] | None = None) -> RecoveredPosition:
         """Replay to the plan's stop point and promote. The server then runs with the additional ``settings``.
 
-        A tablespace that replay creates is put beside those of the backup, never at its original location.
+        A tablespace that replay creates is put in its entry of `locations`, or else beside those of the backup.
         """
         server = self.server
         settings = {**await self._prepare_replay(plan), **(settings or {})}
-        feeder = _SegmentFeeder(self.wal, plan, server, self._progress, self._tablespace_dir)
+        feeder = _SegmentFeeder(self.wal, plan, server, self._progress, self._locate_tablespace)
         with feeder.open_pipes() as command:
             server.spawn({**settings, "restore_command": command})
             tasks = asyncio.create_task(feeder.run()), asyncio.create_task(server.wait_until_ready())
@@ -209,8 +212,12 @@ class Recovery:
                 ) from error
             finally:
                 await cancel_and_wait(*tasks)
-        feeder.remove_unused_links()
-        return self._read_position(plan)
+        position = self._read_position(plan)
+        feeder.remove_unused_links(position.end.lsn)
+        return position
+
+    def _locate_tablespace(self, oid: str) -> Path:
+        return self.locations.get(oid, self._tablespace_dir / oid)
 
     async def read_heartbeat(self) -> datetime | None:
         """Return the time of the newest restored heartbeat, or None if there is none."""
@@ -280,19 +287,25 @@ class _SegmentFeeder:
     """
 
     def __init__(
-        self, wal: ArchivedWal, plan: RestorePlan, server: IsolatedServer, progress: StageCallback, tablespace_dir: Path
+        self,
+        wal: ArchivedWal,
+        plan: RestorePlan,
+        server: IsolatedServer,
+        progress: StageCallback,
+        locate_tablespace: Callable[[str], Path],
     ) -> None:
         self._wal = wal
         self._plan = plan
         self._server = server
         self._progress = progress
-        self._tablespace_dir = tablespace_dir
+        self._locate_tablespace = locate_tablespace
         self._requests: asyncio.Queue[str] = asyncio.Queue()
         self._prepared: dict[int, asyncio.Task[Path]] = {}
         self._answers = -1
         self._patch: dict[int, int] = {}
         """The bytes, by LSN, that redirect CREATE TABLESPACE."""
-        self._links: list[Path] = []
+        self._links: dict[Path, Lsn] = {}
+        """The links that were made for tablespaces, with the positions of their creation."""
 
     @contextmanager
     def open_pipes(self) -> Iterator[str]:
@@ -336,11 +349,13 @@ class _SegmentFeeder:
         finally:
             await self._prepare_only(range(0))
 
-    def remove_unused_links(self) -> None:
-        """Remove what was prepared for tablespaces that were created after the stop point."""
-        for link in self._links:
-            if is_symlink(link) and is_empty(link.readlink()):
-                link.readlink().rmdir()
+    def remove_unused_links(self, end_lsn: Lsn) -> None:
+        """Remove what was prepared for tablespaces that were created after the end of replay."""
+        for link, created_lsn in self._links.items():
+            if is_symlink(link) and created_lsn >= end_lsn:
+                if link.readlink().name == link.name:
+                    with suppress(OSError):  # it may be the operator's directory
+                        link.readlink().rmdir()
                 link.unlink()
 
     async def _transfer(self, number: int, target: Path) -> None:
@@ -389,9 +404,10 @@ class _SegmentFeeder:
             self._patch |= build_patch(record.lsn, segments, size)
             link = self._server.data_dir / "pg_tblspc" / match[1]
             if not is_symlink(link):  # otherwise, it was created during the backup
-                make_directory(self._tablespace_dir / link.name, self._server.user)
-                link.symlink_to(self._tablespace_dir / link.name)
-                self._links.append(link)
+                location = self._locate_tablespace(link.name)
+                make_directory(location, self._server.user)
+                link.symlink_to(location)
+                self._links[link] = record.lsn
         return await self._wal.get(number)
 
 
@@ -431,8 +447,3 @@ async def find_programs(repository: Repository, instance: Instance) -> Installat
     if major == instance.installation.major:
         return instance.installation
     return await run_in_thread(require_installation, instance.settings, instance.state_dir, major)
-
-
-def _get_other_free(server: IsolatedServer, directory: Path) -> int:
-    """Return the free bytes in ``directory``, or 0 if it shares the data directory's file system."""
-    return 0 if directory.stat().st_dev == server.data_dir.stat().st_dev else get_free_bytes(directory)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -52,11 +52,13 @@ from holdfast.postgres.layout import PATRONI_FILES, WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import BOOTSTRAP_SQL
-from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
-from holdfast.system.file_status import is_symlink, path_exists
+from holdfast.postgres.volumes import LOST_AND_FOUND, list_entries, read_tablespace_links, remove_entry
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import lock_exclusively, make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 
+_LOCATION_SUFFIX = ".location"
+"""End of the name of a claim that covers only the server's directory in a tablespace's location."""
 _LATER_VERSIONS = 2
 """Stored versions after the target that show a migration which was running. The first may have been read before it."""
 
@@ -75,6 +77,8 @@ class RestoreRequest:
     tablespace_dir: Path | None = None
     restores_configuration: bool = True
     """If false, only the backup's ``postgresql.conf`` and ``postgresql.auto.conf`` are kept."""
+    tablespace_map: Mapping[str, Path] = field(default_factory=dict)
+    """Resolved directories by OID, which may contain anything but a server's files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,8 @@ class RestoreReport(JsonRecord):
     configuration_ms: int | None = None
     """The time at which the restored parameters, HBA rules and policy were stored; None if no stored ones are used."""
     notes: tuple[str, ...] = ()
+    tablespaces: dict[str, str] = field(default_factory=dict)
+    """The locations that the backup's tablespaces had, by OID."""
 
 
 async def describe_plan(
@@ -127,7 +133,13 @@ async def describe_plan(
         except RepositoryDamageError as error:
             notes.append(f"later changes of the configuration are unknown: {error}")
     report = RestoreReport(
-        repository.store.url, str(target), backup.label, backup.size_bytes, backup.start_lsn, end_lsn
+        repository.store.url,
+        str(target),
+        backup.label,
+        backup.size_bytes,
+        backup.start_lsn,
+        end_lsn,
+        tablespaces=await repository.engine.read_tablespaces(backup.label),
     )
     return replace(report, configuration_ms=version.at_ms if version else None, notes=tuple(notes)), stored
 
@@ -149,8 +161,9 @@ def check_destination(request: RestoreRequest) -> None:
     _read_passwords(request.settings)
     try:
         unused = [claim.parent for claim in _list_claims(layout) if path_exists(claim)]
-        for directory in (layout.data_dir, _get_tablespace_dir(request)):
-            if directory not in unused and not is_empty(directory):
+        for claim in _name_claims(layout, request):
+            directory = claim.parent
+            if directory not in unused and _list_covered(claim):
                 raise ConfigurationError(
                     f"{directory} is not empty, and a restore overwrites nothing. Stop the agent and move its content "
                     "away, or choose another directory. To check only the target, use --dry-run with --from alone"
@@ -179,7 +192,6 @@ async def restore_node(
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
     instance = Instance(postgres, settings.node.name, installation, settings.timeouts, state_dir)
     layout = instance.layout
-    tablespace_dir = _get_tablespace_dir(request)
     layout.prepare()
     in_progress = RestoreInProgressError(f"another restore into {layout.data_dir} is running: wait for it")
     with lock_exclusively(layout.agent_dir, in_progress):
@@ -191,7 +203,7 @@ async def restore_node(
             ) as recovery:
                 await run_in_thread(_discard, layout, state_dir)
                 plan = await recovery.plan(request.target, request.label)
-                claims = _claim_directories(instance, (layout.data_dir, tablespace_dir))
+                claims = _claim_directories(instance, request)
                 report, entries = await _recover(recovery, instance, request, plan, progress, started_s)
             assert report.epoch is not None
             await register_first_node(settings.cluster.name, instance, report.epoch, report.cluster_id, entries)
@@ -217,6 +229,7 @@ async def _recover(
     report, stored = await describe_plan(
         recovery.repository, target, plan, restores_configuration=request.restores_configuration
     )
+    recovery.locations = request.tablespace_map
     files = await recovery.restore_files(plan, _get_tablespace_dir(request))
     if not request.restores_configuration:
         stored = StoredConfiguration(ServerFiles(files.base, files.auto))
@@ -233,6 +246,9 @@ async def _recover(
     until_ms = round(max(times).timestamp() * 1000) if times else None
     reference_ms = round(1000 * (started_s if target.time is None else target.time.timestamp()))
     notes, prepared_count = await _detach_from_source(server, request.settings)
+    locations = read_tablespace_links(server.data_dir)
+    if moved := [str(location) for oid, location in locations.items() if oid not in request.tablespace_map]:
+        notes.append(f"each standby needs its own host, on which it can create the tablespaces {', '.join(moved)}")
     await server.shut_down()
     entries = await _install_configuration(instance, request.settings, stored, prepared_count, notes)
     entries |= await _select_records(recovery.repository, plan, position.end.lsn, notes)
@@ -280,10 +296,6 @@ async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) ->
         notes.append(f"any unlogged tables are empty, but their names are unknown: {error}")
     if prepared:
         notes.append(f"{len(prepared)} prepared transactions are open and hold locks: see pg_prepared_xacts")
-    if tablespaces := [str(link.resolve()) for link in list_entries(server.data_dir / "pg_tblspc") if is_symlink(link)]:
-        notes.append(
-            f"each standby needs its own host, on which it can create the tablespaces {', '.join(tablespaces)}"
-        )
     return notes, len(prepared)
 
 
@@ -368,16 +380,30 @@ def _get_tablespace_dir(request: RestoreRequest) -> Path:
     return (request.tablespace_dir or data_dir.with_name(f"{data_dir.name}.tablespaces")).resolve()
 
 
-def _claim_directories(instance: Instance, directories: Sequence[Path]) -> list[Path]:
+def _name_claims(layout: InstanceLayout, request: RestoreRequest) -> list[Path]:
+    name = CLAIM_PREFIX + secrets.token_hex(8)
+    locations = sorted(set(request.tablespace_map.values()))
+    claims = [directory / name for directory in (layout.data_dir, _get_tablespace_dir(request))]
+    return claims + [location / (name + _LOCATION_SUFFIX) for location in locations]
+
+
+def _list_covered(claim: Path) -> list[Path]:
+    """Return the entries that count as the restore's own once it has made this claim."""
+    entries = list_entries(claim.parent)
+    if claim.suffix == _LOCATION_SUFFIX:
+        return [entry for entry in entries if entry.name.startswith("PG_")]
+    return [entry for entry in entries if entry.name not in (LOST_AND_FOUND, claim.name)]
+
+
+def _claim_directories(instance: Instance, request: RestoreRequest) -> list[Path]:
     """Create a file in each empty directory, and return them. A directory that lacks its file is never emptied.
 
     The marker alone would not show that the operator has put other data in the place of a killed restore's.
     """
-    name = CLAIM_PREFIX + secrets.token_hex(8)
-    claims = [directory / name for directory in directories]
+    claims = _name_claims(instance.layout, request)
     write_durably(instance.layout.restore_marker, "".join(f"{claim}\n" for claim in claims), instance.user)
     for claim in claims:
-        if not is_empty(claim.parent):
+        if _list_covered(claim):
             raise ConfigurationError(f"{claim.parent} is not empty: a restore overwrites nothing; choose another one")
         make_directory(claim.parent, instance.user)
         write_durably(claim, b"", instance.user)
@@ -398,9 +424,8 @@ def _discard(layout: InstanceLayout, state_dir: Path) -> None:
         if claim.parent == layout.data_dir:
             for name in (STATE_FILE, REQUEST_FILE, COPY_FILE):
                 remove_durably(state_dir / name)
-        for entry in (*list_entries(claim.parent), claim.parent / WORK_DIR):
-            if entry.name not in (LOST_AND_FOUND, claim.name):
-                remove_entry(entry)
+        for entry in (*_list_covered(claim), claim.parent / WORK_DIR):
+            remove_entry(entry)
         remove_durably(claim)
     if claims:
         remove_durably(layout.restore_marker)

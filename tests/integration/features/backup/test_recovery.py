@@ -28,6 +28,7 @@ from holdfast.features.incident.capture.repository import verify_capture
 from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker
 from holdfast.features.incident.manifest import CaptureRequest
 from holdfast.features.incident.settings import CaptureSettings
+from holdfast.postgres.volumes import read_tablespace_links
 from holdfast.system.files import change_owner, make_directory
 from holdfast_lab.drill.hosts import probes
 from tests.support.backup.plain import list_files
@@ -257,3 +258,31 @@ async def test_command_needs_a_time_zone_and_a_choice_between_clusters_and_print
     status, output = await run("--cluster-id", "0a", "--to-xid", f"1:{xid}")
     assert status == 0
     assert all(text in output for text in (f"transaction {xid}", "RPO", "RTO", f"up --dir {lab.root / 'new'}"))
+
+
+async def test_tablespaces_go_to_the_given_locations_beside_other_files(lab: Lab) -> None:
+    source = await Source.start(lab)
+    locations = {}
+    for name in ("early", "late", "too_late"):
+        for directory in (lab.root / name, lab.root / f"new-{name}" / "former"):
+            make_directory(directory, source.server.instance.user)
+        change_owner(lab.root / f"new-{name}", source.server.instance.user)
+        await source.query(f"CREATE TABLESPACE {name} LOCATION '{lab.root / name}'")
+        await source.query(f"CREATE TABLE {name} TABLESPACE {name} AS SELECT 1")
+        oid = await source.query(f"SELECT oid::text FROM pg_tablespace WHERE spcname = '{name}'")
+        locations[oid] = lab.root / f"new-{name}"
+        if name == "early":
+            backup = await source.back_up()
+            assert await source.repository.engine.read_tablespaces(backup.label) == {oid: str(lab.root / name)}
+        elif name == "late":
+            await source.archive()
+            end = Lsn(source.archived_lsn)
+    await source.archive()
+    async with source.open() as recovery:
+        recovery.locations = locations
+        plan = await recovery.plan(RestoreTarget(lsn=end))
+        await recovery.restore_files(plan)
+        await recovery.replay(plan)
+        assert read_tablespace_links(recovery.server.data_dir) == dict(list(locations.items())[:2])
+    assert [len(list(location.glob("PG_*"))) for location in locations.values()] == [1, 1, 0]
+    assert all((location / "former").is_dir() for location in locations.values())

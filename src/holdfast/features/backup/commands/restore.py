@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -62,6 +63,7 @@ class _Options:
     config: Path | None
     label: str | None
     tablespace_dir: Path | None
+    tablespace_map: dict[str, Path]
     capture: Path | None
     snapshot: Path | None
     identity: Path | None
@@ -72,6 +74,16 @@ class _Options:
     directory: Path | None = None
     nodes: int = 3
     tls: bool = False
+
+
+def _parse_tablespace_map(_context: click.Context, _option: click.Parameter, pairs: tuple[str, ...]) -> dict[str, Path]:
+    locations = {}
+    for pair in pairs:
+        oid, _, directory = pair.partition("=")
+        if not (oid.isdecimal() and directory.startswith("/")):
+            raise click.BadParameter(f"{pair} is not an OID and an absolute path, as in 16384=/srv/fast.")
+        locations[oid] = Path(directory).resolve()
+    return locations
 
 
 @click.command()
@@ -104,6 +116,13 @@ class _Options:
 @click.option("--to-name", metavar="NAME", help="Stop at the most recent restore point of this name.")
 @click.option("--backup", "label", metavar="LABEL", help="Backup to start from.  [default: the newest suitable one]")
 @click.option("--tablespace-dir", type=_DIRECTORY, help="Directory for tablespaces.  [default: DATA_DIR.tablespaces]")
+@click.option(
+    "--tablespace-map",
+    multiple=True,
+    metavar="OID=DIRECTORY",
+    callback=_parse_tablespace_map,
+    help="Location of one tablespace, instead of --tablespace-dir; repeat for each.",
+)
 @click.option("--no-configuration", is_flag=True, help="Do not restore the stored parameters, HBA rules and policy.")
 @local_option("--nodes", type=int, default=3, show_default=True, help="Nodes of a new local cluster.")
 @local_option("--tls", is_flag=True, help="Use verified TLS on every link of a new local cluster.")
@@ -189,12 +208,20 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
     from holdfast.core.config.settings import NodeSettings, parse_settings
     from holdfast.features.backup.restore import RestoreRequest, check_destination, restore_node
 
+    build_request = partial(
+        RestoreRequest,
+        target=target,
+        label=options.label,
+        tablespace_dir=options.tablespace_dir,
+        restores_configuration=not options.no_configuration,
+        tablespace_map=options.tablespace_map,
+    )
     started_s = time.time()
     request = None
     if options.config is not None:
         settings = parse_settings(read_config(options.config), NodeSettings, str(options.config), os.environ)
         require_agent_user(options.config, settings)
-        request = RestoreRequest(settings, target, options.label, options.tablespace_dir, not options.no_configuration)
+        request = build_request(settings)
         check_destination(request)
     elif options.directory is not None:
         load_local_clusters().check_restore_target(options.directory)
@@ -213,10 +240,7 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
         async with load_local_clusters().create_restore_target(
             options.directory, nodes=options.nodes, tls=options.tls, major=repository.record.cluster.major
         ) as settings:
-            request = RestoreRequest(
-                settings, target, options.label, options.tablespace_dir, not options.no_configuration
-            )
-            return await restore_node(repository, request, progress, started_s)
+            return await restore_node(repository, build_request(settings), progress, started_s)
 
 
 async def _plan(
@@ -405,6 +429,9 @@ def _print_report(report: RestoreReport, options: _Options, target: RestoreTarge
         "Backup": f"{report.backup} ({format_bytes(report.backup_bytes)})",
         "WAL": f"{report.wal_start_lsn} to {report.wal_end_lsn}",
     }
+    if report.tablespaces:
+        locations = ", ".join(f"{oid}={path}" for oid, path in report.tablespaces.items())
+        rows["Volumes"] = f"the backup's tablespaces were at {locations}"
     if report.configuration_ms is not None:
         rows["Settings"] = f"parameters, HBA rules and policy as stored at {format_timestamp(report.configuration_ms)}"
     if report.recovered_until_ms is not None and report.rpo_ms is not None:
