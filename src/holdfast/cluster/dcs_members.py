@@ -40,15 +40,18 @@ async def describe_member_changes(cluster: ClusterClient, operation: NodeOperati
 
 
 async def list_awaited_hosts(cluster: ClusterClient) -> list[str]:
-    """Return the voters that offer to join an etcd with too few members. Raises `DcsUnavailableError`."""
+    """Return the voters that offer to replace their own member of etcd, or to join one with too few members.
+
+    Raises `DcsUnavailableError`.
+    """
     voters = (*cluster.nodes, *cluster.witnesses)
     if not cluster.settings.dcs.managed or len(voters) < MIN_MEMBERS:
         return []
     async with aclosing(EtcdMembers(cluster.settings.dcs)) as client:
         members = await client.list()
-    if sum(not member.is_learner for member in members) >= MIN_MEMBERS:
-        return []
     waiting = {*await _read_offers(cluster), *(member.name for member in members if member.is_learner)}
+    if sum(not member.is_learner for member in members) >= MIN_MEMBERS:
+        waiting &= {member.name for member in members}
     return [name for name in voters if name in waiting]
 
 

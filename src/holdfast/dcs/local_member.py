@@ -132,7 +132,7 @@ async def restart_as_only_member(local: LocalMember) -> None:
 async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str) -> dict[str, str]:
     """Wait until this host is a member, and return additional environment variables for etcd.
 
-    Raises `HostEnvironmentError` if the member must be replaced, other `HoldfastError`s and `OSError`.
+    A member that has lost its data waits until it is replaced. Raises `HoldfastError` and `OSError`.
     """
     if _consume_force_request(local):
         log.warning("dcs.member_forced")
@@ -147,19 +147,21 @@ async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str)
         may_start_unconfirmed = (local.has_data or local.is_initial) and not local.was_removed
         if not members and may_start_unconfirmed:
             return {}  # the quorum may need this member
-        if members and _find_entry(local, members) is None:
+    while (entry := _find_entry(local, members)) is None or _has_lost_data(local, entry):
+        if members and entry is None:
             write_durably(local.data_dir / _NOT_A_MEMBER, "", None)
-    while (entry := _find_entry(local, members)) is None:
         members = await _wait_for_change(local, settings, cluster, members)
-    if entry.client_urls and not (entry.is_learner or local.has_data):
-        # Without its Raft log, it could vote twice, or create a cluster of its own.
-        raise HostEnvironmentError(f"this etcd member has lost its data: run `holdfast node add {local.name}`")
     variables = {}
     if entry.is_learner or not entry.name:
         write_durably(joined_epoch, str(await _read_forced_epoch(settings, cluster, members)), None)
         variables = prepare_to_join(local, entry, members)
     remove_durably(local.data_dir / _NOT_A_MEMBER)
     return variables
+
+
+def _has_lost_data(local: LocalMember, entry: EtcdMember) -> bool:
+    """Return whether the member must be replaced. Without its Raft log, it could vote twice or create a cluster."""
+    return bool(entry.client_urls) and not (entry.is_learner or local.has_data)
 
 
 def _read_boot_id() -> str:
@@ -199,8 +201,8 @@ def _find_entry(local: LocalMember, members: Sequence[EtcdMember]) -> EtcdMember
 async def _wait_for_change(
     local: LocalMember, settings: DcsSettings, cluster: str, known: Sequence[EtcdMember]
 ) -> Sequence[EtcdMember]:
-    """Offer this host as a member until the members differ from the ``known`` ones, and return them."""
-    log.info("dcs.not_a_member", hint=f"`holdfast node add {local.name}` adds this host if etcd lacks a member.")
+    """Offer this host as a member until its data or the ``known`` members change, and return the members."""
+    log.info("dcs.not_a_member", hint=f"`holdfast node add {local.name}` adds this host if etcd needs it.")
     urls = [url for member in known for url in member.client_urls]
     endpoints = tuple(dict.fromkeys((*urls, *settings.endpoints)))
     settings = settings.model_copy(update={"endpoints": endpoints})
@@ -211,12 +213,14 @@ async def _wait_for_change(
     try:
         async with aclosing(EtcdMembers(settings)) as client:
             wait = Wait(None, poll_s=Timeouts.dcs_member_refresh_interval_ms / 1000)
-            while True:
+            had_data = local.has_data
+            while local.has_data == had_data:  # its volume may be mounted late
                 await wait.pause()
                 with suppress(DcsUnavailableError):
                     members = await client.list()
                     if set(members) != set(known):
                         return members
+            return known
     finally:
         await cancel_and_wait(publisher)
         await dcs.close()

@@ -48,3 +48,22 @@ async def test_removed_member_waits_despite_force_request_of_earlier_boot(
         assert local.was_removed
     finally:
         await cancel_and_wait(start)
+
+
+async def test_member_that_has_lost_its_data_offers_itself_and_does_not_start(
+    tmp_path: Path, shared_etcd: EtcdProcess, cluster: str, etcd_client: Callable[..., EtcdDcs]
+) -> None:
+    dcs = etcd_client(shared_etcd.settings())
+    await dcs.refresh_members()
+    (member,) = dcs.members
+    local = LocalMember(member.name, member.peer_urls[0], member.client_urls[0], tmp_path, is_initial=True)
+
+    async def is_offered() -> bool:
+        return await dcs.get(f"{DcsKeys(cluster).spare_members}{member.name}") is not None
+
+    start = asyncio.create_task(prepare_start(local, shared_etcd.settings(), cluster))
+    try:
+        assert await wait_until(is_offered, 60)
+        assert not start.done()
+    finally:
+        await cancel_and_wait(start)
