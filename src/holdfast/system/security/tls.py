@@ -25,10 +25,11 @@ PROXY_NAME: Final = "proxy.holdfast.invalid"
 SIDECAR_NAME: Final = "sidecar.holdfast.invalid"
 """The same for a sidecar, which must not pass for a proxy: those receive the token for the secrets of all roles."""
 _DAY_S: Final = 86_400
-_EXPIRY_HINTS: Final = {
-    "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast cluster certificates renew`.",
-    "ca": "Replace the CA as described in `holdfast manual admin/security`.",
-}
+_RENEWAL_HINT: Final = (
+    "Run the playbook holdfast.cluster.renew, and check its timer. Without Ansible, replace tls.cert_file and "
+    "tls.key_file, for example with `holdfast cluster certificates renew`."
+)
+_CA_HINT: Final = "Replace the CA as described in `holdfast manual admin/security`."
 _EXPIRED: Final = "has expired: renew it, for example with `holdfast cluster certificates renew`"
 _NOT_YET_VALID: Final = "is not yet valid: compare the hosts' clocks with `timedatectl`"
 _WRONG_NAME: Final = (
@@ -70,6 +71,8 @@ class Credentials:
     expires_at_s: Mapping[str, float]
     """Unix time at which the ``host`` certificate expires and, if it is in the bundle, the ``ca`` that issued it."""
     common_name: str | None
+    validity_s: float
+    """The whole lifetime of the ``host`` certificate."""
 
 
 @cache
@@ -120,20 +123,24 @@ def check_certificates(settings: TlsSettings | None) -> list[Finding]:
     """Return findings for certificates that expire soon."""
     if settings is None:
         return []
-    findings = []
-    for kind, expires_at_s in read_expiry(settings).items():
-        findings += check_expiry(f"{'CA' if kind == 'ca' else 'TLS'} certificate", expires_at_s, _EXPIRY_HINTS[kind])
+    credentials = watch_credentials(settings).get()
+    findings = check_expiry("TLS certificate", credentials.expires_at_s["host"], _RENEWAL_HINT, credentials.validity_s)
+    if "ca" in credentials.expires_at_s:
+        findings += check_expiry("CA certificate", credentials.expires_at_s["ca"], _CA_HINT)
     return findings
 
 
-def check_expiry(name: str, expires_at_s: float, hint: str) -> list[Finding]:
-    """Return a finding if the certificate ``name`` expires soon. ``expires_at_s`` is a Unix time."""
+def check_expiry(name: str, expires_at_s: float, hint: str, validity_s: float = 0) -> list[Finding]:
+    """Return a finding if the certificate ``name`` expires soon. ``expires_at_s`` is a Unix time.
+
+    A renewal is due when a third of ``validity_s`` is left. It is overdue at a quarter, and an alarm at an eighth.
+    """
     days = (expires_at_s - time.time()) / _DAY_S
-    if days >= EXPIRY_WARNING_DAYS:
+    warning_days = max(EXPIRY_WARNING_DAYS, int(validity_s / _DAY_S / 4))
+    alarm_days = max(EXPIRY_ALARM_DAYS, int(validity_s / _DAY_S / 8))
+    if days >= warning_days:
         return []
-    severity, limit_days = (
-        (Severity.ALARM, EXPIRY_ALARM_DAYS) if days < EXPIRY_ALARM_DAYS else (Severity.WARNING, EXPIRY_WARNING_DAYS)
-    )
+    severity, limit_days = (Severity.ALARM, alarm_days) if days < alarm_days else (Severity.WARNING, warning_days)
     message = f"{name} has expired" if days < 0 else f"{name} expires within {limit_days} days"
     end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
     return [Finding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
@@ -197,7 +204,8 @@ def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credent
     issuers = [ca for ca in client.get_ca_certs() if ca["subject"] == certificate["issuer"]]
     expiry = {"host": _get_expiry_s(certificate)} | ({"ca": max(map(_get_expiry_s, issuers))} if issuers else {})
     subject = dict(attribute for part in certificate["subject"] for attribute in part)
-    return Credentials(client, server, ca_pem, identity_pem, expiry, subject.get("commonName"))
+    validity_s = expiry["host"] - ssl.cert_time_to_seconds(certificate["notBefore"])
+    return Credentials(client, server, ca_pem, identity_pem, expiry, subject.get("commonName"), validity_s)
 
 
 def _get_expiry_s(certificate: Mapping[str, Any]) -> float:

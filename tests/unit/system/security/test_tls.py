@@ -175,3 +175,13 @@ def test_relative_paths_of_a_client_start_at_its_file() -> None:
     settings = parse_client_settings(text, Path("/etc/holdfast/holdfast.toml"))
     assert settings.tls is not None
     assert settings.tls.key_file == settings.dcs.key_file == Path("/etc/holdfast/a.key")
+
+
+@pytest.mark.parametrize(("days", "expected"), [(260, []), (200, [Severity.WARNING]), (100, [Severity.ALARM])])
+def test_overdue_renewal_is_a_finding_long_before_the_expiry(
+    tmp_path: Path, days: int, expected: list[Severity], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls = write_credentials(tmp_path / "a", CA, validity_days=825)
+    now_s = read_expiry(tls)["host"] - days * 86_400
+    monkeypatch.setattr("time.time", lambda: now_s)
+    assert [finding.severity for finding in check_certificates(tls)] == expected
