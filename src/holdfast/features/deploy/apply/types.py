@@ -109,7 +109,7 @@ class DeclaredCertificates(DynamicSettings):
 
     directory: Path | None = None
     """The certificates from another CA."""
-    validity_days: int | None = Field(None, ge=1, le=825)
+    validity_days: Annotated[int | float, Field(gt=0, le=825)] | None = None
     """The validity of those from the private CA. A change renews them all."""
 
 
@@ -133,6 +133,19 @@ class DeclaredHooks(DynamicSettings):
     """The script that root runs for that; by default, one for loop devices. It is copied to the nodes."""
 
 
+class DeclaredSystem(DynamicSettings):
+    """The prerequisites that the playbook provides on every node, also after its reinstallation."""
+
+    packages: tuple[Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9+.-]+$")], ...] = ()
+    """Debian packages, such as extensions. One like ``postgresql-18`` replaces Debian's default version."""
+    locales: tuple[Annotated[str, Field(pattern=r"^[A-Za-z][A-Za-z0-9_.@-]*$")], ...] = ()
+    """Locales of the C library, such as ``en_US.UTF-8``."""
+    directories: tuple[MountPoint, ...] = ()
+    """Directories of user postgres, such as the locations of tablespaces."""
+    postgres_uid: int | None = Field(None, ge=1, lt=2**31)
+    """The ID of user postgres; by default, that of the repository's owner once it has one."""
+
+
 class DeclaredSetup(DynamicSettings):
     """The part of a file that ``holdfast init`` turns into the files of the hosts."""
 
@@ -147,6 +160,7 @@ class DeclaredSetup(DynamicSettings):
     backup: DeclaredBackup | None = None
     certificates: DeclaredCertificates = DeclaredCertificates()
     hooks: DeclaredHooks = DeclaredHooks()
+    system: DeclaredSystem = DeclaredSystem()
     initdb_options: InitdbOptions | None = None
     listen_all: bool | None = None
     """True to listen on all addresses, instead of the host's address and 127.0.0.1."""

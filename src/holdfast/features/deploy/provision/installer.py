@@ -39,6 +39,7 @@ _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PACKAGE_BUILD = re.compile(r"/usr/lib/holdfast/versions/[^/]+/")
 _READ_BY_PROXY = re.compile(r"config/(proxy\..*|etcd-proxy|ca\.crt|read-token|auth-token)")
 _SHARED_SECRET = re.compile(r"config/((api|auth|read)-token|etcd-(proxy|reader|root)|replication|superuser)")
+_CERTIFICATE = re.compile(r"config/(tls|proxy)\.(crt|key)")
 _READ_AT_START = {
     "helper": r"systemd/holdfast-helper\..*",
     "agent": r"config/(agent\.toml|backup-.*)",
@@ -215,6 +216,16 @@ def _list_effective_lines(content: bytes | None) -> list[bytes]:
     return [line for line in (content or b"").splitlines() if not _INERT_LINE.match(line)]
 
 
+def _select_fixed_values(inventory: dict[str, Any]) -> dict[str, object]:
+    voters = [host for host in inventory["hosts"] if host["kind"] != "proxy"]
+    return {
+        "name": inventory["name"],
+        "hosts": sorted((host["name"], host["address"]) for host in voters),
+        "backup.repository": inventory["backup"].get("repository"),
+        "initdb_options": [max(host["initdb_options"] for host in voters)],
+    }
+
+
 class Installer:
     """One run for the files in ``source``. `plan` changes nothing. Methods raise `InstallError` and `OSError`."""
 
@@ -224,6 +235,7 @@ class Installer:
         self._volume = root / "var/lib/holdfast"
         self._records = root / "var/lib/holdfast-install"
         self._manifest: dict[str, Any] = json.loads((source / MANIFEST).read_bytes())
+        self._inventory: dict[str, Any] = json.loads((source / "inventory.json").read_bytes())
         self._services: list[str] = self._manifest["services"]
         self._build = _PACKAGE_BUILD.match(os.path.realpath(find_program("holdfast") or "/"))
         self._contents: dict[str, bytes] = {}
@@ -235,6 +247,7 @@ class Installer:
         self._lock: int | None = None
         self._bootstraps = False
         self._claims_repository = False
+        self._new_directories: list[Path] = []
         self.has_data = False
         self.changes: list[str] = []
         self.warnings: list[str] = []
@@ -252,6 +265,26 @@ class Installer:
         """Determine the changes, or refuse them. No program and no user needs to exist yet."""
         if bootstrap and self._manifest["bootstrap_refusal"]:
             raise InstallError(f"{self._manifest['bootstrap_refusal']}: run this script without --bootstrap")
+        self._begin()
+        self._check_restore()
+        self._plan_files(list(self._contents))
+        self._check_data(bootstrap=bootstrap)
+        self._check_correction()
+        self._check_network()
+        self._check_repository()
+        self._plan_directories()
+        self._plan_services()
+
+    def renew(self) -> None:
+        """Install only the certificates, so that an unattended run applies no other change and starts no service."""
+        self._begin()
+        if self._lock is None:
+            raise InstallError("this host is not installed: run the playbook, or this script without --certificates")
+        self._plan_files(list(filter(_CERTIFICATE.fullmatch, self._contents)))
+        self._pending.clear()
+        self._write_planned_files()
+
+    def _begin(self) -> None:
         if run_program("id", "-u").strip() != "0":
             raise InstallError("permission denied: run this script as root")
         with suppress(FileNotFoundError):
@@ -260,11 +293,6 @@ class Installer:
         self._read_source()
         self._check_revision()
         self._check_virtual_address()
-        self._plan_files()
-        self._check_data(bootstrap=bootstrap)
-        self._check_network()
-        self._check_repository()
-        self._plan_services()
 
     def _acquire_lock(self) -> None:
         self._lock = os.open(self._records, os.O_RDONLY | os.O_DIRECTORY)
@@ -313,12 +341,35 @@ class Installer:
 
     def _check_virtual_address(self) -> None:
         installed = json.loads(_read_file(self._records / "inventory.json") or "{}").get("vip")
-        wanted = json.loads((self._source / "inventory.json").read_bytes()).get("vip")
-        if installed not in (None, wanted) and self._is_enabled("vip"):
+        if installed not in (None, self._inventory.get("vip")) and self._is_enabled("vip"):
             raise InstallError(
                 f"this host still serves the virtual address {installed}: once no application uses it, run "
                 "`systemctl disable --now holdfast-vip` on every host"
             )
+
+    def _check_restore(self) -> None:
+        """Start no service on files that the restore playbook has moved only in part."""
+        restores = json.loads(_read_file(self._records / "restores.json") or "[]")
+        if restores and restores[-1]["is_stopped"]:
+            raise InstallError(
+                "a restore is unfinished on this host: run the playbook holdfast.cluster.restore again, or undo_restore"
+            )
+
+    def _check_correction(self) -> None:
+        """Refuse what ``init`` has accepted only because it has no record that the cluster exists."""
+        installed = json.loads(_read_file(self._records / "inventory.json") or "{}")
+        if not installed or self._inventory.get("creation") != "pending":
+            return
+        before = _select_fixed_values(installed)
+        after = _select_fixed_values(self._inventory)
+        keys = list(before) if self.has_data else []
+        keys += [] if _is_empty(self._root / "var/lib/holdfast-etcd") else ["name", "hosts"]
+        for key in keys:
+            if before[key] and before[key] != after[key]:
+                raise InstallError(
+                    f"{key}: this host already has data for another value: write the former one, and see "
+                    '"Correcting a mistake" in `holdfast manual admin/setup`'
+                )
 
     def _locate(self, name: str) -> Path:
         directory, _, rest = name.partition("/")
@@ -345,14 +396,15 @@ class Installer:
         setting = rf"""(?m)^[^#\n]*_file *= *["'](/etc/holdfast/)?{re.escape(Path(name).name)}["']"""
         return bool(_READ_BY_PROXY.fullmatch(name) or re.search(setting, self._contents["config/proxy.toml"].decode()))
 
-    def _plan_files(self) -> None:
+    def _plan_files(self, names: list[str]) -> None:
         progress = json.loads(_read_file(self._records / "progress.json") or "{}")
         self._seen = progress.get("seen", {})
         self._pending = {service for service in progress.get("pending", ()) if service != "etcd"}
         if "etcd" in progress.get("pending", ()) and progress["etcd_pid"] == self._pids.get("etcd"):
             self._pending.add("etcd")
         kept = []
-        for name, content in self._contents.items():
+        for name in names:
+            content = self._contents[name]
             target = self._locate(name)
             installed = _read_file(target)
             if installed == content and self._select_access(name).matches(target.lstat()):
@@ -382,7 +434,7 @@ class Installer:
             if name in pair and not pair.isdisjoint(self._writes):
                 raise self._describe_conflict(name)
             self.warnings.append(f"{self._locate(name)} was changed on this host, and is kept")
-        self._check_trust(kept)
+        self._check_trust([*kept, *self._contents.keys() - names])
 
     def _check_trust(self, kept: list[str]) -> None:
         """Refuse a change after which a certificate is invalid. It would take effect on all hosts at once."""
@@ -447,6 +499,11 @@ class Installer:
         if not os.path.isdir(repository):
             raise refusal
         status = os.stat(repository)
+        if status.st_uid != 0 and not _is_empty(Path(repository)):
+            refusal = InstallError(
+                f"user postgres cannot write to {repository}, which belongs to the user ID {status.st_uid}: give "
+                "postgres that ID on this host. Do not change the owner, because the other hosts depend on it"
+            )
         is_roots = status.st_uid == 0 and not status.st_mode & 0o022
         # Any other empty directory of root's may be waiting for its volume, and must not receive backups.
         if is_roots and _is_mount_point(repository) and _is_empty(Path(repository)):
@@ -459,6 +516,19 @@ class Installer:
                 raise refusal from None
         elif is_roots:
             raise refusal
+
+    def _plan_directories(self) -> None:
+        for name in self._manifest.get("directories", ()):
+            directory = self._root / name.lstrip("/")
+            if os.path.realpath(directory) != str(directory):  # postgres may have made the link
+                raise InstallError(f"{directory} is reached through a link: write its real path in system.directories")
+            with suppress(FileNotFoundError, KeyError):
+                if directory.stat().st_uid == Access("postgres", "", 0).resolve()[0]:
+                    continue
+            if not _is_empty(directory):
+                raise InstallError(f"{directory} is not empty, and does not belong to postgres: choose another one")
+            self._new_directories.append(directory)
+            self.changes.append(f"give {directory} to postgres")
 
     def _list_wanted_services(self) -> list[str]:
         """Return the services to enable. On an adopted host, the operator starts the agent and the proxy."""
@@ -564,11 +634,14 @@ class Installer:
         self._save_records()
         self._create_users()
         self._create_directories()
-        _write_files({self._locate(name): (self._contents[name], self._select_access(name)) for name in self._writes})
+        self._write_planned_files()
         run_program("systemctl", "daemon-reload")
+        # Pending restarts wait for a primary, which an agent with a mistake in its file may never create.
+        is_corrected = "agent" in self._pending and self._inventory.get("creation") == "pending" and not self.has_data
+        if self._bootstraps or is_corrected:
+            run_program("systemctl", "stop", "holdfast-agent")
         if self._bootstraps:
             # The agent reads this request when it starts, and deletes it once the cluster exists.
-            run_program("systemctl", "stop", "holdfast-agent")
             run_program("touch", str(self._volume / "state/bootstrap"), user="postgres")
         self._seen = {name: compute_digest(content) for name, content in self._contents.items()}
         self.refresh_pending()
@@ -580,6 +653,9 @@ class Installer:
             run_program("systemctl", "start", *stopped)
         if later := [f"holdfast-{s}" for s in self._services if s not in wanted and not self._pids[s]]:
             self.warnings.append(f"after `holdfast adopt`, run `systemctl enable --now {' '.join(later)}`")
+
+    def _write_planned_files(self) -> None:
+        _write_files({self._locate(name): (self._contents[name], self._select_access(name)) for name in self._writes})
 
     def _save_records(self) -> None:
         progress = {"seen": self._seen, "pending": sorted(self._pending), "etcd_pid": self._pids.get("etcd")}
@@ -605,6 +681,12 @@ class Installer:
             _prepare_directory(self._volume.resolve(), private)
         if self._claims_repository:
             _prepare_directory(Path(self._manifest["repository"]), private)
+        for directory in self._new_directories:
+            owners = {parent.lstat().st_uid for parent in directory.parents if os.path.lexists(parent)}
+            if owners - {0, os.geteuid()}:
+                run_program("install", "-d", "-m", "700", str(directory), user="postgres")  # it could insert a link
+            else:
+                _prepare_directory(directory, private)
         if "agent" in self._services:
             _prepare_directory(self._volume / "state", private)
             if os.path.isdir(self._volume / "data") and _is_empty(self._volume / "data"):
@@ -653,15 +735,21 @@ def main() -> int:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--bootstrap", action="store_true", help="also create the cluster; for the first node")
     mode.add_argument("--restart", action="store_true", help="also make pending restarts; one host at a time")
+    mode.add_argument("--certificates", action="store_true", help="only install renewed certificates")
     options = parser.parse_args()
+    if options.certificates and options.check:
+        parser.error("--check lists all changes: omit --certificates")
     os.umask(0o022)
     status = 2
     try:
         installer = Installer(Path(__file__).resolve().parent)
-        installer.plan(bootstrap=options.bootstrap)
-        if options.check:
+        if options.certificates:
+            installer.renew()
+        elif options.check:
+            installer.plan(bootstrap=options.bootstrap)
             installer.refresh_pending()
         else:
+            installer.plan(bootstrap=options.bootstrap)
             installer.check_programs()
             status = 1
             installer.install()

@@ -481,7 +481,7 @@ def _list_warnings(plan: OutputPlan, request: InitRequest) -> Iterator[str]:
             yield f"stop {host.name}. Its token is valid until all nodes have their new files."
         elif host in inventory.removed_hosts and host.kind == "proxy":
             yield f"stop and erase {host.name}, and then run `holdfast node remove --proxy {host.address}`."
-        elif host in inventory.removed_hosts:
+        elif host in inventory.removed_hosts and plan.bootstrap_node is None:
             yield f"{host.name} has the cluster's secrets. Stop and erase it after `holdfast apply` has removed it."
     if inventory.is_adopted:
         for address in (host.address for host in hosts if host.kind == "proxy"):

@@ -93,6 +93,7 @@ def render_installer(
         "is_adopted": bool(host.adopted_data_dir),
         "services": services,
         **_list_packages(inventory, host),
+        "directories": inventory.system.directories if host.kind == "node" else (),
         "repository": repository if host.kind == "node" and repository.startswith("/") else None,
         "bootstrap_refusal": _find_bootstrap_refusal(inventory, host),
         "secure_etcd_releases": SECURE_RELEASES,

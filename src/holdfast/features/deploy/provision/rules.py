@@ -39,6 +39,35 @@ class InitRequest:
 
 
 def plan_inventory(request: InitRequest, previous: Inventory | None) -> Inventory:
+    """Return the next inventory. Until the cluster exists, a file may also correct what is otherwise fixed.
+
+    The record of the creation can be late, so a host that has data refuses such a correction itself.
+    """
+    try:
+        return _plan_change(request, previous)
+    except ConfigurationError:
+        if previous is None or not _is_correction(request, previous):
+            raise
+    corrected = _plan_change(request, None)
+    names = {host.name for host in corrected.hosts}
+    unused = [host for host in (*previous.removed_hosts, *previous.hosts) if host.name not in names]
+    removed = tuple(host.model_copy(update={"initdb_options": ()}) for host in unused)
+    return corrected.model_copy(update={"dcs_member_name": previous.dcs_member_name, "removed_hosts": removed})
+
+
+def _is_correction(request: InitRequest, previous: Inventory) -> bool:
+    setup = request.setup
+    if request.source != "file" or request.is_created or setup.adopt or setup.standby_of:
+        return False
+    # A host's directory keeps the credentials of its former kind.
+    for host in (*previous.hosts, *previous.removed_hosts):
+        declared = (setup.hosts or {}).get(host.name)
+        if declared is not None and (declared.kind, bool(declared.roles)) != (host.kind, bool(host.roles)):
+            return False
+    return previous.creation == "pending" and previous.bootstrap_node is not None
+
+
+def _plan_change(request: InitRequest, previous: Inventory | None) -> Inventory:
     setup = request.setup
     hosts = list(_build_hosts(setup, is_new=previous is None))
     if previous is None:
@@ -59,6 +88,7 @@ def plan_inventory(request: InitRequest, previous: Inventory | None) -> Inventor
             "vip": inventory.vip if is_addition else setup.vip,
             "has_vip_hook": inventory.has_vip_hook if is_addition else setup.vip_hook is not None,
             "hooks": inventory.hooks if is_addition else setup.hooks.model_copy(update={"grow_script": None}),
+            "system": inventory.system if is_addition else setup.system,
             "backup": inventory.backup if is_addition else plan_backup(backup),
             "certificate_validity_days": setup.certificates.validity_days or inventory.certificate_validity_days,
         }
@@ -114,8 +144,11 @@ def _check_fixed_keys(request: InitRequest, previous: Inventory, backup: dict[st
                 f"backup.{key}: cannot be changed or removed, because the existing backups would be left behind: "
                 f"write {previous.backup.get(key)}. {_describe_override('--allow-change backup')}"
             )
+    options = setup.initdb_options
+    if options is None and _is_correction(request, previous):  # otherwise a deleted mistake would stay in effect
+        options = ()
     is_changed = {
-        "initdb_options": setup.initdb_options not in (None, max(host.initdb_options for host in hosts)),
+        "initdb_options": options not in (None, max(host.initdb_options for host in hosts)),
         "adopt": setup.adopt not in (None, max(host.adopted_data_dir for host in hosts)),
         "standby_of": setup.standby_of is not None and previous.standby_of is None,
     }
@@ -201,5 +234,7 @@ def describe_changes(previous: Inventory | None, inventory: Inventory) -> Iterat
         yield f"configure the repository {inventory.backup['repository']}" if inventory.backup else "stop archiving"
     if inventory.hooks != previous.hooks:
         yield "change the hooks"
+    if inventory.system != previous.system:
+        yield "change the prerequisites of the nodes"
     if inventory.creation != previous.creation:
         yield "record that the cluster exists"

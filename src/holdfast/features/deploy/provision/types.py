@@ -17,7 +17,7 @@ from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.backup.settings import BackupSettings
-from holdfast.features.deploy.apply.types import DeclaredHooks, DeclaredHost, HostKind
+from holdfast.features.deploy.apply.types import DeclaredHooks, DeclaredHost, DeclaredSystem, HostKind
 from holdfast.ha.dcs_members import count_members
 
 OPERATOR = "operator"
@@ -125,9 +125,10 @@ class Inventory(Section):
     """The record of the cluster's creation. A directory that was written from options begins without one."""
     removed_hosts: tuple[Host, ...] = ()
     """Their files are kept, so that a removal which the cluster refuses can be undone."""
-    certificate_validity_days: int = CERTIFICATE_VALIDITY_DAYS
+    certificate_validity_days: int | float = CERTIFICATE_VALIDITY_DAYS
     hooks: DeclaredHooks = DeclaredHooks()
     """Without the path of the script, of which the nodes' directories have copies."""
+    system: Annotated[DeclaredSystem, AddedIn("0.4.0")] = DeclaredSystem()
 
     @property
     def voters(self) -> list[Host]:

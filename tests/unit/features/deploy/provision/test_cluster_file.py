@@ -248,3 +248,29 @@ def test_hosts_that_join_a_single_one_run_etcd_whatever_its_name(address: str, t
     run_init(tmp_path, hosts={"db1": hosts["db1"]} | proxy)
     run_init(tmp_path, hosts=hosts | proxy)
     assert len(list(tmp_path.glob("hosts/*/config/etcd.env"))) == 3
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        ({"backup": {"repository": "/bakcups"}}, "bakcups"),
+        ({"vip": "10.9.9.9"}, "10.9.9.9"),
+        ({"name": "mian"}, "mian"),
+        ({"initdb_options": ["--locale=xx"]}, "locale=xx"),
+        ({"hosts": declare_hosts(1, 2) | {"n3": {"address": "127.78.0.31"}}}, "127.78.0.31"),
+        ({"hosts": declare_hosts(1, 2) | {"n33": {"address": "127.78.0.3"}}}, "n33"),
+    ],
+)
+def test_mistake_is_corrected_until_the_cluster_exists(tmp_path: Path, mistake: dict[str, Any], text: str) -> None:
+    run_init(tmp_path / "right", created=False, **FULL)
+    run_init(tmp_path / "corrected", created=False, **FULL | mistake)
+    secret = (tmp_path / "corrected/secrets/backup-key").read_text()
+    assert run_init(tmp_path / "corrected", created=False, **FULL).bootstrap_node == "n1"
+    right, corrected = (read_tree(tmp_path / name) for name in ("right", "corrected"))
+    names = [name for name in right if name.endswith((".toml", ".env"))]
+    assert [name for name in names if corrected[name] != right[name]] == []
+    assert text not in CertificateFile.read(tmp_path / "corrected/hosts/n3/config/proxy.crt").addresses
+    assert corrected["secrets/backup-key"] == secret
+    run_init(tmp_path / "corrected", **FULL)
+    with pytest.raises(ConfigurationError):
+        run_init(tmp_path / "corrected", **FULL | mistake)

@@ -49,6 +49,8 @@ class Machine:
                     (self.root / f"etc/systemd/system/multi-user.target.wants/{unit}.service").mkdir(parents=True)
             case ("systemctl", "start", *units):
                 self.running = dict.fromkeys(units, read_tree(self.config)) | self.running
+            case ("systemctl", "stop", unit):
+                self.running.pop(unit, None)
             case ("systemctl", "restart", unit):
                 assert unit not in ("holdfast-agent", "holdfast-etcd")
                 self.running[unit] = read_tree(self.config)
@@ -299,3 +301,52 @@ def test_edit_of_the_growth_script_is_kept(machine: Machine) -> None:
     run_init(machine.directory, hooks=hooks)
     machine.install()
     assert "enlarge-my-device" in (machine.root / "etc/holdfast-helper/grow").read_text()
+
+
+def test_correction_is_refused_by_a_host_with_data_and_can_be_taken_back(machine: Machine) -> None:
+    shutil.rmtree(machine.directory)
+    run_init(machine.directory, created=False)
+    machine.install()
+    (machine.root / "var/lib/holdfast-etcd/member").mkdir(parents=True)
+    run_init(machine.directory, created=False, hosts=declare_hosts(1, 2, 4))
+    machine.assert_refused("hosts: this host already has data")
+    run_init(machine.directory, created=False)
+    assert machine.install().pending_restart == []
+
+
+def test_renewal_installs_only_certificates_and_starts_nothing(machine: Machine) -> None:
+    machine.install()
+    machine.running.clear()
+    before = read_tree(machine.root)
+    run_init(machine.directory, certificates={"validity_days": 0.01}, hosts=declare_hosts(1, 2, 3, 4))
+    with closing(Installer(machine.directory / "hosts/n1", machine.root)) as run:
+        run.renew()
+    changed = {name for name, text in read_tree(machine.root).items() if before.get(name) != text}
+    assert (changed, machine.running) == ({"etc/holdfast/tls.crt", "etc/holdfast/proxy.crt"}, {})
+    assert f"replace {machine.config}/agent.toml" in machine.install().changes
+
+
+def test_no_service_is_started_during_a_restore(machine: Machine) -> None:
+    machine.install()
+    (machine.root / "var/lib/holdfast-install/restores.json").write_text('[{"is_stopped": true}]')
+    machine.assert_refused("a restore is unfinished")
+
+
+def test_declared_directory_is_created_but_never_reached_through_a_link(machine: Machine) -> None:
+    run_init(machine.directory, system={"directories": ["/srv/fast/ts"]})
+    (machine.root / "srv").mkdir(parents=True)
+    (machine.root / "srv/fast").symlink_to(machine.directory)
+    machine.assert_refused("through a link")
+    (machine.root / "srv/fast").unlink()
+    machine.install()
+    assert (machine.root / "srv/fast/ts").is_dir()
+    assert machine.install().changes == []
+
+
+def test_agent_that_has_not_created_the_cluster_gets_a_correction_at_once(machine: Machine) -> None:
+    shutil.rmtree(machine.directory)
+    run_init(machine.directory, created=False, initdb_options=["--locale=xx"])
+    machine.install()
+    run_init(machine.directory, created=False)
+    assert machine.install().pending_restart == []
+    assert "locale=xx" not in machine.running["holdfast-agent"]["agent.toml"]
