@@ -37,7 +37,7 @@ def test_collection_has_the_version_of_the_sources() -> None:
 
 def test_manual_lists_every_variable() -> None:
     sources = "".join(path.read_text() for path in COLLECTION.glob("playbooks/**/*.yml"))
-    documented = re.findall(r"^\| `(holdfast_\w+)`", (ROOT / "docs/admin/ansible.md").read_text(), re.MULTILINE)
+    documented = re.findall(r"`(holdfast_\w+)`", (ROOT / "docs/admin/ansible.md").read_text().partition("## Var")[2])
     assert set(re.findall(r"\bholdfast_\w+", sources)) - {"holdfast_declared"} == set(documented)
 
 

@@ -2,61 +2,7 @@
 # The decisions are those of `holdfast init`, `install.sh` and `holdfast apply`. This playbook only
 # carries files between them. Every step reads the present state, so a run can end anywhere.
 - name: Prepare the cluster's directory
-  hosts: "{{ undef(hint='every host must be checked: omit --limit') if ansible_limit is defined else 'localhost' }}"
-  gather_facts: false
-  become: false
-  vars_files: [vars/common.yml]
-  tasks:
-    - name: Require the cluster file
-      ansible.builtin.assert:
-        that: holdfast_file is defined
-        fail_msg: "no cluster file was named: add -e holdfast_file=FILE"
-        quiet: true
-
-    - name: List the package files
-      ansible.builtin.command:
-        argv: [sh, "{{ playbook_dir }}/files/list-packages.sh", "{{ _package_directory }}"]
-      register: _package_list
-      check_mode: false
-      changed_when: false
-
-    - name: Run holdfast init
-      ansible.builtin.command:
-        argv: "{{ ['holdfast', 'init', _directory, '--file', _file, '--json'] + ['--dry-run'] * ansible_check_mode }}"
-      register: _init
-      check_mode: false
-      changed_when: _init.rc == 0 and (_init.stdout | from_json).changed
-
-    - name: Show the result of holdfast init
-      ansible.builtin.debug:
-        msg: "{{ _cluster.changes + _cluster.warnings }}"
-      when: (_cluster.changes + _cluster.warnings) | length > 0
-
-    - name: Refuse a cluster that needs manual steps
-      ansible.builtin.assert:
-        that: not _cluster.is_adopted and not _cluster.standby_of
-        fail_msg: >-
-          the playbook installs neither adopted clusters nor standby regions:
-          see `holdfast manual admin/adoption` or `holdfast manual admin/regions`
-        quiet: true
-
-    - name: Refuse the names that Ansible reserves
-      ansible.builtin.assert:
-        that: _cluster.hosts | selectattr('name', 'in', ['all', 'localhost', 'ungrouped']) | list == []
-        fail_msg: "no host can be named all, localhost or ungrouped: rename it in the file"
-        quiet: true
-
-    - name: Add the hosts to the inventory
-      ansible.builtin.add_host:
-        name: "{{ item.name }}"
-        groups: holdfast_declared
-        ansible_host: "{{ hostvars[item.name].ansible_host | default(item.address) }}"
-        ansible_python_interpreter: /usr/bin/python3
-        _host: "{{ item }}"
-      loop: "{{ _cluster.hosts }}"
-      loop_control:
-        label: "{{ item.name }}"
-      changed_when: false
+  ansible.builtin.import_playbook: prepare.yml
 
 - name: Check and install the hosts
   hosts: holdfast_declared
@@ -67,10 +13,7 @@
   vars_files: [vars/common.yml]
   tasks:
     - name: Log in
-      ansible.builtin.command: id -u
-      register: _user
-      check_mode: false
-      changed_when: false
+      ansible.builtin.import_tasks: tasks/login.yml
 
     - name: Check the packages
       ansible.builtin.import_tasks: tasks/packages.yml
@@ -239,4 +182,31 @@
           console: "{{ _status.consoles }}"
           console_token_file: "{{ _directory }}/operator/api-token"
           commands: export HOLDFAST_CONFIG={{ _cluster.operator_config | quote }}
+          renewal_timer: ansible-playbook holdfast.cluster.schedule_renewal -e holdfast_file={{ _file | quote }}
           tolerates: "{{ _status.tolerates }}"
+
+    - name: Keep the result for the hosts
+      ansible.builtin.set_fact:
+        _is_ready: true
+
+# An interrupted restore can also be completed by this playbook.
+- name: Complete any restore
+  hosts: holdfast_declared
+  gather_facts: false
+  become: false
+  vars_files: [vars/common.yml]
+  tasks:
+    - name: End the play unless the cluster has become ready
+      ansible.builtin.meta: end_play
+      when: ansible_check_mode or hostvars.localhost._is_ready is not defined
+
+    - name: Record the end of the restore
+      ansible.builtin.import_tasks: tasks/restore-step.yml
+      vars:
+        _step: finish
+
+    - name: Show the result of the restore
+      ansible.builtin.debug:
+        msg: "{{ _command.stdout | from_json }}"
+      when: _command.stdout | from_json | length > 0
+      changed_when: true

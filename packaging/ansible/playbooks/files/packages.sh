@@ -3,6 +3,7 @@
 #
 # Print the packages that are due, and with "install", install them. A PACKAGE is a line of
 # list-packages.sh for a file in DIRECTORY, or the name of one of Debian's, which is not upgraded.
+# It can also be locale:NAME, uid:ID for the user postgres, or uid-of:DIRECTORY for its owner's ID.
 set -eu
 
 fail() {
@@ -57,9 +58,41 @@ check_file() {
     fi
 }
 
+check_uid() {
+    if present=$(id -u postgres 2> /dev/null); then
+        [ "$present" = "$1" ] || fail "user postgres has the ID $present, but system.postgres_uid is $1: correct that"
+    elif other=$(id -nu "$1" 2> /dev/null); then
+        fail "user postgres needs the ID $1, which user $other has: give that user another ID on this host"
+    else
+        echo "uid:$1"
+    fi
+}
+
+# install.sh finds out whether postgres can write to a directory whose owner is another user.
+follow_owner() {
+    owner=$(stat --format=%u "$1" 2> /dev/null) || return 0
+    getent passwd postgres > /dev/null || getent passwd "$owner" > /dev/null || echo "uid:$owner"
+}
+
+has_locale() {
+    [ -z "$(LC_ALL=$1 locale charmap 2>&1 > /dev/null)" ]
+}
+
+# An upgrade of the package keeps only the locales of this file.
+add_locale() {
+    line=$(awk -v name="$1" 'function key(text) { gsub("-", "", text); return tolower(text) }
+        key($1) == key(name) { print; exit }' /usr/share/i18n/SUPPORTED)
+    [ -n "$line" ] || fail "system.locales: $1 is unknown: write a name from /usr/share/i18n/SUPPORTED"
+    grep -qxF "$line" /etc/locale.gen || echo "$line" >> /etc/locale.gen
+    locale-gen --keep-existing
+}
+
 list_due() {
     for wanted; do
         case $wanted in
+        uid:*) check_uid "${wanted#*:}" ;;
+        uid-of:*) follow_owner "${wanted#*:}" ;;
+        locale:*) has_locale "${wanted#*:}" || echo "$wanted" ;;
         *,*) echo "$wanted" | check_file ;;
         # The default version must not be installed beside the one that the operator chose.
         postgresql) is_installed 'postgresql-[0-9][0-9]' || echo "$wanted" ;;
@@ -72,6 +105,12 @@ install_due() {
     export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
     for name in $due; do
         case $name in
+        uid:*)
+            # The packages would take the next free ID.
+            useradd --system --uid "${name#*:}" --user-group --home-dir /var/lib/postgresql --shell /bin/bash postgres
+            continue
+            ;;
+        locale:*) continue ;;
         *.deb) name=$directory/$name ;;
         postgresql*)
             # Debian would create and start a server of its own on the port that the node needs.
@@ -86,6 +125,9 @@ install_due() {
     apt-get update --quiet
     apt-get install --quiet --yes --reinstall --no-remove --no-install-recommends \
         -o DPkg::Lock::Timeout=600 -o DPkg::Options::=--force-confold "$@"
+    for name in $due; do
+        case $name in locale:*) add_locale "${name#*:}" ;; esac
+    done
 }
 
 main() {

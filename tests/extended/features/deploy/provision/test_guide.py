@@ -77,9 +77,9 @@ def check_failure(control: ControlNode) -> None:
 
 
 def check_restore(control: ControlNode) -> None:
-    check_cluster(control, "pg-prod-01")
+    check_cluster(control, "pg-prod-02")
     check_orders(control)
-    assert all(host.path("/var/lib/holdfast/former/data/PG_VERSION").is_file() for host in control.hosts)
+    assert control.run_on_hosts("find /var/lib/holdfast* -name 'former-*'") == [""] * 3
 
 
 def check_migration(control: ControlNode) -> None:
@@ -90,7 +90,7 @@ def check_migration(control: ControlNode) -> None:
 
 
 def check_upgrade(control: ControlNode) -> None:
-    check_cluster(control, "pg-prod-01")
+    check_cluster(control, "pg-prod-02")
     check_migration(control)
     assert control.run_on_hosts("cat /var/lib/holdfast/data/PG_VERSION") == ["18\n"] * 3
 
