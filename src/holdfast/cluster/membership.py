@@ -18,6 +18,7 @@ from holdfast.core.model.cluster_state import ClusterState, NodeChange, NodeOper
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.node_report import NodeReport
+from holdfast.ha.health_checks import find_finding
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.zones import ZoneRule
@@ -25,6 +26,8 @@ from holdfast.system.waiting import Wait
 
 _QUORUM_WAIT_S = 5.0
 """Time for which a streaming node is expected to enter the quorum. The policy may keep it out."""
+_RETRY_WAIT_S = 60
+"""Time for which a failure that precedes the command is not reported, because the agent will try again."""
 
 
 class NotAMemberError(ConfigurationError):
@@ -208,6 +211,8 @@ class _NodeWatcher:
         self._progress = progress
         self._last_message = ""
         self._wait = Wait(None)
+        self._first_report: NodeReport | None = None
+        self._retry_wait = Wait.fixed(_RETRY_WAIT_S)
 
     def show(self, message: str) -> None:
         if message != self._last_message:
@@ -253,11 +258,17 @@ class _NodeWatcher:
         except (AgentUnavailableError, DcsUnavailableError):
             self.show(f"waiting for the agent of {self._node}")
             return None
-        problem = report.alarm or next((str(f) for f in report.findings if f.code == REPAIR_FAILING), None)
+        self._first_report = self._first_report or report
+        failure = find_finding(report, {REPAIR_FAILING})
         if is_reinit_pending and report.member is not None:
-            problem = report.alarm  # the failing repair may be the reason for the request
+            failure = None  # the failing repair may be the reason for the request
+        problem = report.alarm or failure
         if problem is not None and not report.streaming and report.progress is None:
-            raise HoldfastError(f"{self._node}: {problem} Run the command again to keep waiting")
+            # The finding counts the attempts, so an unchanged one precedes this command, and may have been corrected.
+            if report.alarm or failure not in self._first_report.findings or self._retry_wait.has_expired():
+                raise HoldfastError(f"{self._node}: {problem} Run the command again to keep waiting")
+            self.show(f"{self._node}: waiting for the agent to repeat an attempt that failed earlier")
+            return report
         self.show(f"{self._node}: {report.progress or ('streaming' if report.streaming else report.status.value)}")
         return report
 

@@ -91,12 +91,12 @@ class ActionBackoff:
 
     def record_success(self, kind: ActionType) -> None:
         """Record that an action has completed without an error."""
+        completed = self._attempts.pop(kind, _Attempts()).completed
         if kind in _REPAIRS:
-            self._attempts[kind] = _Attempts(self._attempts.get(kind, _Attempts()).completed + 1)
-        else:
-            self._attempts.pop(kind, None)
-            if self._alarm is not None and self._alarm[0] is kind:
-                self._alarm = None
+            self._attempts[kind] = _Attempts(completed + 1)
+        # The first success ends an alarm about errors. One about repairs without effect lasts until the node is steady.
+        if not completed and self._alarm is not None and self._alarm[0] is kind:
+            self._alarm = None
 
     def record_failure(self, kind: ActionType, now_ms: int, error: str | None, *, has_copied: bool = False) -> int:
         """Record a failure and return the pause in milliseconds. Without an ``error`` text it raises no alarm.

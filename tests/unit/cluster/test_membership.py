@@ -45,15 +45,34 @@ async def test_current_former_and_pending_members_can_be_removed(node: str) -> N
     await _check_name(CLUSTER, NodeOperation.REMOVE, node)
 
 
-async def test_reinit_ignores_the_alarm_about_the_files_that_it_replaces() -> None:
-    findings = (Finding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint."),)
-    reports = [report(N2, streaming=False, findings=findings)] * 2
+def watch_failing_node(*attempt_counts: int) -> _NodeWatcher:
+    findings = (Finding("repair_failing", Severity.ALARM, "cannot repair", f"Attempts: {n}.") for n in attempt_counts)
+    reports = [report(N2, streaming=False, findings=(finding,)) for finding in findings]
     cluster = MagicMock(discover=AsyncMock())
     cluster.agent_client("n2").fetch_report = AsyncMock(side_effect=reports)
-    watcher = _NodeWatcher(cluster, "n2", print)
+    return _NodeWatcher(cluster, "n2", print)
+
+
+async def test_reinit_ignores_the_alarm_about_the_files_that_it_replaces() -> None:
+    watcher = watch_failing_node(5, 6, 6)
+    await watcher.follow_node(is_reinit_pending=True)
     await watcher.follow_node(is_reinit_pending=True)
     with pytest.raises(HoldfastError, match="cannot repair"):
         await watcher.follow_node()
+
+
+async def test_failure_that_precedes_the_command_ends_it_only_if_it_recurs() -> None:
+    watcher = watch_failing_node(5, 5, 6)
+    await watcher.follow_node()
+    await watcher.follow_node()
+    with pytest.raises(HoldfastError, match="Attempts: 6"):
+        await watcher.follow_node()
+
+
+async def test_earlier_failure_is_reported_if_the_agent_does_not_try_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership, "_RETRY_WAIT_S", 0)
+    with pytest.raises(HoldfastError, match="Attempts: 5"):
+        await watch_failing_node(5).follow_node()
 
 
 async def test_new_host_is_checked_although_it_has_no_permanent_address(monkeypatch: pytest.MonkeyPatch) -> None:

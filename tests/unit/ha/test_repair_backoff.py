@@ -34,6 +34,15 @@ def repeat(backoff: ActionBackoff, kind: ActionType, times: int) -> list[int]:
     return pauses_ms
 
 
+def test_first_success_ends_the_alarm_about_earlier_errors() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    for _ in range(ATTEMPTS_BEFORE_ALARM + 1):
+        backoff.record_failure(a.Clone, NOW_MS, "no such directory")
+    alarm = backoff.alarm
+    backoff.record_success(a.Clone)
+    assert (alarm, backoff.alarm) == ((a.Clone, ATTEMPTS_BEFORE_ALARM + 1), None)
+
+
 def test_repair_without_effect_backs_off_to_the_limit_and_names_the_server_error() -> None:
     backoff = ActionBackoff(TIMEOUTS)
     assert repeat(backoff, a.StartPostgres, 13) == [0, 0, 0, 0, 0, 250, 500, 1000, 2000, 4000, 8000, 10_000, 10_000]
