@@ -61,6 +61,13 @@ def test_results_of_many_databases_are_bounded_and_keep_the_most_serious() -> No
     assert results.omitted == {"setup": 1, "tuning": 201 - MAX_PER_CODE}
 
 
+def test_hourly_result_about_a_connection_is_left_to_the_current_findings() -> None:
+    results = select_results(
+        [Finding(code, Severity.ERROR, "cannot connect") for code in ("connection", "etcd_health")]
+    )
+    assert (results.findings, results.omitted) == ((), {"setup": 2})
+
+
 def test_long_run_works_a_fifth_of_the_time() -> None:
     assert [compute_pause_s(9, 0), compute_pause_s(11, 0), compute_pause_s(12, 4)] == [0, 4, 4]
 

@@ -12,9 +12,12 @@ from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.features.monitoring.checks.types import ScheduledResults
 
 MAX_PER_CODE: Final = 5
-_CHECKED_CONTINUOUSLY: Final = ("agent", "proxy", "region", "disk_space", "disk_inodes", "etcd_alarms")
+_CHECKED_CONTINUOUSLY: Final = (
+    *("agent", "proxy", "region", "disk_space", "disk_inodes"),
+    *("connection", "certificate_files", "etcd_health", "etcd_alarms"),
+)
 """Setup errors that are also current findings, which end when the condition does."""
-_TRANSIENT: Final = ("connection", "tls", "etcd_health")
+_TRANSIENT: Final = ("tls",)
 """Setup errors that a restart can cause, so that an earlier result must not make the cluster unhealthy."""
 _INCIDENTS: Final = ("lock_holder", "memory_low", "large_backend", "connections_exhausted")
 
