@@ -53,6 +53,7 @@ def _format_report(report: ClusterStatements, fold: Callable[[str], str]) -> Ite
     for s in report.top:
         times = format_duration(s.total_ms), format_duration(s.mean_ms)
         source = f"{format_name(s.user)} in {format_name(s.database)} on {', '.join(s.nodes)}"
+        source += ", marked as Holdfast's own" if s.has_own_comment else ""
         yield row(*times, f"{s.calls:,}", format_bytes(s.io_bytes), format_bytes(s.wal_bytes), source)
         yield f"    {fold(s.text)}"
     yield ""

@@ -34,6 +34,7 @@ _OWN_STATEMENT: Final = re.compile(
     r"select a\.pid, w\.relation::regclass::text, coalesce\(|"
     r"(savepoint|rollback to) holdfast$|"
     r"with (objects \(oid, name\) as not materialized|builtin as \( select oid, prosrc)|"
+    r"with routines as \( select \S+ \|\| p\.oid as key, tableoid, |"
     r"select pg_catalog\.convert_to\(kind, encoding\)",
     re.IGNORECASE,
 )

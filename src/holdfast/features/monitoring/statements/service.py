@@ -50,6 +50,7 @@ class StatementMonitor:
         self._current: dict[str, Counters] = {}
         self._expires_s = float("-inf")
         self._texts: dict[str, str] = {}
+        self._commented_ids: set[str] = set()
         self._lock = asyncio.Lock()
 
     async def run(self) -> None:
@@ -76,7 +77,7 @@ class StatementMonitor:
         for key, text in top_texts:
             c = current[key]
             totals = c.calls, c.rows, c.total_ms, c.total_ms / c.calls, c.io_bytes, c.wal_bytes
-            top.append(StatementStats(key, c.database, c.user, text, (node,), *totals))
+            top.append(StatementStats(key, c.database, c.user, text, (node,), *totals, key in self._commented_ids))
         for key, text in slower_texts:
             c = current[key]
             _, recent, earlier, window_s = slowdowns[key]
@@ -113,10 +114,12 @@ class StatementMonitor:
         """Cache texts, and return whether any was found."""
         if len(self._texts) > TEXTS_MAX:
             self._texts.clear()
+            self._commented_ids.clear()
         try:
             texts = await read_texts(session, await find_extension(session), set(ids) - self._texts.keys())
         except PostgresError:  # for example, one text is invalid in this database's encoding
             return False
+        self._commented_ids.update(key for key, text in texts.items() if "/* holdfast" in text)
         for key, text in texts.items():
             self._texts[key] = redact_text(remove_literals(text)) + ("…" if len(text) == TEXT_LENGTH_MAX else "")
             await schedule.yield_now()  # tokenizing all of them at once would delay the HA loop

@@ -40,6 +40,8 @@ class StatementStats:
     io_bytes: int
     """Table and temporary data that was read from or written to the operating system."""
     wal_bytes: int
+    has_own_comment: bool = False
+    """True if the recorded text has the comment of Holdfast's statements. Any client can write it, so it hides none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,10 @@ async def test_new_server_reports_only_client_statements_and_finds_the_slower_on
     assert [s.text for s in second.top] == ["CREATE ROLE reader PASSWORD ?"]
     assert [(s.text, s.calls, s.earlier_calls) for s in second.slower] == [("SELECT pg_sleep($1)", 11, 10)]
 
+    await client.execute("SELECT /* holdfast */ 1, 2")
+    third = await monitor.report(StatementOrder.CALLS, 10)
+    assert [s.text for s in third.top if s.has_own_comment] == ["SELECT $1, $2"]
+
 
 @pytest.mark.extended
 async def test_server_without_extension_names_the_fix(lab: Lab) -> None:

@@ -9,7 +9,7 @@ from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.proxy import cancellation
 from holdfast.proxy.pool import server_connection
-from holdfast.proxy.protocol import catalog_queries, inspection
+from holdfast.proxy.protocol import catalog_queries, effects, inspection
 
 SCRIPTS = {
     "wait": cancellation._WAIT_SQL,
@@ -18,6 +18,7 @@ SCRIPTS = {
     "reserve": server_connection._USES_RESERVE_SQL,
     "versions": catalog_queries._VERSIONS_SQL,
     "definitions": catalog_queries._DEFINITIONS_SQL,
+    "objects": effects._OBJECTS_SQL,
     "state": inspection._ROWS_SQL,
 }
 
