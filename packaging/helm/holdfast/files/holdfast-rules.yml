@@ -219,14 +219,28 @@ groups:
           summary: "No standby streams: a failover is impossible, and commits may wait."
           action: "Run `holdfast status`, and restore a standby."
           runbook: "holdfast manual runbooks/alerts#holdfastnostandby"
+      - alert: HoldfastHostDown
+        expr: |
+          count by (cluster, host) (up{job="holdfast", host!=""} == 0) > 1
+          unless on (cluster, host) up{job="holdfast"} == 1
+        for: 15s
+        labels: {service: holdfast, severity: critical}
+        annotations:
+          summary: "No process on the host {{ $labels.host }} responds."
+          action: "Check its power and network. `holdfast status` shows the effects."
+          runbook: "holdfast manual runbooks/alerts#holdfasthostdown"
       - alert: HoldfastProcessDown
         expr: |
           up{job="holdfast"} == 0
+          unless on (cluster, host) (
+            count by (cluster, host) (up{job="holdfast", host!=""} == 0) > 1
+            unless on (cluster, host) up{job="holdfast"} == 1
+          )
         for: 15s
         labels: {service: holdfast, severity: critical}
         annotations:
           summary: "The {{ $labels.process }} {{ $labels.instance }} does not respond."
-          action: "On its host, run `systemctl status 'holdfast-*'`."
+          action: "Run `holdfast status`, which tells a stopped process from a lost host."
           runbook: "holdfast manual runbooks/alerts#holdfastprocessdown"
       - alert: HoldfastOperatorActionRequired
         expr: |

@@ -65,6 +65,7 @@ def finding(code: str, severity: str) -> dict[str, Series | float]:
 
 
 AGENT_UP, STREAMING = 'up{job="holdfast", process="agent"}', 'node_streaming{instance="n2"}'
+HOST_UP = 'up{{job="holdfast", process="{}", instance="n3", host="n3"}}'
 HEALTHY = 'node_primary_health{instance="n2", state="healthy"}'
 OUTAGE = "NoPrimary:critical RecentOutage:none"
 PRIMARY: dict[str, Series | float] = {"node_primary": 1, STREAMING: 1}
@@ -116,6 +117,14 @@ CASES: dict[str, Case] = {
         {"node_primary": fault(0, 1), STREAMING: 1, RPO: 0.1, 'node_region_primary{peer="east"}': fault(0, 1)},
     ),
     "primary-host-lost": Case(f"{OUTAGE} ProcessDown:critical", {**AGENT_LOST, HEALTHY: fault(1, 0)}),
+    "standby-host-lost": Case(
+        "HostDown:critical",
+        {**PRIMARY, AGENT_UP: 1, HOST_UP.format("agent"): fault(1, 0), HOST_UP.format("proxy"): fault(1, 0)},
+    ),
+    "one-process-of-a-host-lost": Case(
+        "ProcessDown:critical",
+        {**PRIMARY, AGENT_UP: 1, HOST_UP.format("agent"): fault(1, 0), HOST_UP.format("proxy"): 1},
+    ),
     "only-agent-of-primary-lost": Case("ProcessDown:critical", {**AGENT_LOST, HEALTHY: 1}),
     "primary-not-writable": Case(OUTAGE, {AGENT_UP: 1, "node_primary": fault(1, 0), STREAMING: 1, HEALTHY: 1}),
     "all-proxies-without-primary": Case(f"{OUTAGE} ProxyWithoutPrimary:critical", {"proxy_serving": fault(1, 0)}),

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 from urllib.parse import urlsplit
 
 import jinja2
 import yaml
 
+from holdfast.core.model.components import identify_host, parse_hostname
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.features.monitoring.export.dashboard import build_dashboard
 
@@ -45,15 +46,18 @@ class Target:
     instance: str
     url: str | None
     """None if the process has no known HTTP address."""
+    host: str = ""
+    """The result of `identify_host`."""
 
 
 def list_targets(topology: ClusterTopology) -> list[Target]:
     urls = {name: address.api_url for name, address in topology.addresses.items()}
-    return [
+    targets = [
         *(Target("agent", name, urls.get(name)) for name in topology.nodes),
         *(Target("witness", name, urls.get(name)) for name in topology.witnesses),
         *(Target("proxy", proxy.name, proxy.api_url) for proxy in topology.proxies),
     ]
+    return [replace(target, host=identify_host(topology, parse_hostname(target.url or ""))) for target in targets]
 
 
 def render_cluster_files(label: str, targets: list[Target], ca_pem: str | None) -> dict[str, str]:
@@ -62,7 +66,8 @@ def render_cluster_files(label: str, targets: list[Target], ca_pem: str | None) 
     groups = [
         {
             "targets": [urlsplit(target.url).netloc],
-            "labels": {"job": "holdfast", "cluster": label, "process": target.process, "instance": target.instance},
+            "labels": {"job": "holdfast", "cluster": label, "process": target.process, "instance": target.instance}
+            | ({"host": target.host} if target.host else {}),
         }
         for target in targets
         if target.url
