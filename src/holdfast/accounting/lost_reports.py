@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from holdfast.accounting import loss_proof
@@ -18,11 +18,16 @@ from holdfast.core.model.lost_transactions import LostTransactionReport
 _RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
 
 
-async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactionReport], list[str]]:
-    """Return all reports, oldest epoch first and with the clients' responses, and the unreachable agents' names."""
+async def read_lost_reports(
+    cluster: ClusterClient, absent: Collection[str] = ()
+) -> tuple[list[LostTransactionReport], list[str]]:
+    """Return all reports, oldest epoch first and with the clients' responses, and the unreachable agents' names.
+
+    The nodes in ``absent`` count as unreachable without a request.
+    """
     reports: list[LostTransactionReport] = []
-    unreachable: list[str] = []
-    for name in cluster.nodes:
+    unreachable = list(absent)
+    for name in (node for node in cluster.nodes if node not in absent):
         try:
             reports += await cluster.agent_client(name).fetch_lost_reports()
         except AgentUnavailableError:

@@ -18,9 +18,8 @@ from holdfast.cli.health_text import format_counts
 from holdfast.cli.imports import suspend_garbage_collection
 from holdfast.cli.layout import format_table, get_width, wrap_text
 from holdfast.cli.output import cluster_options, expand_commands, format_finding, json_option, print_json
-from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Severity
-from holdfast.core.model.health_report import HealthReport
+from holdfast.core.model.health_report import HealthReport, Story
 from holdfast.core.model.quoting import escape_for_terminal
 from holdfast.core.model.region_health import RegionRole
 from holdfast.system import schedule
@@ -35,15 +34,16 @@ if TYPE_CHECKING:
 @click.command()
 @cluster_options
 @click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
+@click.option("--verbose", is_flag=True, help="Also show the votes, the addresses and the connection strings.")
 @json_option
 @click.pass_context
-def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
-    """Show the nodes, the findings and the fault tolerance. Exit with status 1 if the cluster is unhealthy."""
+def status(ctx: click.Context, watch: bool, verbose: bool, as_json: bool) -> None:
+    """Show what has failed, the nodes and the fault tolerance. Exit with status 1 if the cluster is unhealthy."""
     if watch:
-        run_with_cluster(lambda cluster: _watch(cluster, as_json), is_view=True)
+        run_with_cluster(lambda cluster: _watch(cluster, as_json, verbose), is_view=True)
     with suspend_garbage_collection():
         snapshot, report = run_with_cluster(_collect, is_view=True)
-        _show(snapshot, report, as_json)
+        _show(snapshot, report, as_json, verbose)
     ctx.exit(0 if report.healthy else EXIT_FAILED)
 
 
@@ -53,7 +53,7 @@ async def _collect(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport]
     return await read_health(cluster)
 
 
-async def _watch(cluster: ClusterClient, as_json: bool) -> None:
+async def _watch(cluster: ClusterClient, as_json: bool, verbose: bool) -> None:
     from rich.console import Console
     from rich.live import Live
 
@@ -61,23 +61,23 @@ async def _watch(cluster: ClusterClient, as_json: bool) -> None:
     console = Console()
     if as_json or not console.is_terminal:
         while True:
-            _show(*await _collect(cluster), as_json)
+            _show(*await _collect(cluster), as_json, verbose)
             await schedule.delay(interval_s)
             await cluster.discover()
     with Live(console=console, auto_refresh=False) as live:
         while True:
-            live.update(_render_status(*await _collect(cluster)), refresh=True)
+            live.update(_render_status(*await _collect(cluster), verbose), refresh=True)
             await schedule.delay(interval_s)
             await cluster.discover()
 
 
-def _show(snapshot: ClusterStatus, report: HealthReport, as_json: bool) -> None:
+def _show(snapshot: ClusterStatus, report: HealthReport, as_json: bool, verbose: bool = False) -> None:
     if as_json:
         print_json(snapshot.to_dict() | report.to_dict())
         return
     from rich.console import Console
 
-    Console(highlight=False).print(_render_status(snapshot, report), soft_wrap=True)
+    Console(highlight=False).print(_render_status(snapshot, report, verbose), soft_wrap=True)
 
 
 def _render_nodes(snapshot: ClusterStatus) -> RenderableType:
@@ -117,7 +117,7 @@ def _fit_lines(*parts: RenderableType) -> RenderableType:
     return Group(*(Text(wrap_text(t.plain, width), t.style) if isinstance(t, Text) else t for t in texts))
 
 
-def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableType:
+def _render_status(snapshot: ClusterStatus, report: HealthReport, verbose: bool = False) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
@@ -131,34 +131,55 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
     parts = load_status_parts()
     notices = _collect_notices(snapshot, [line for part in parts for lines in part.notices for line in lines(snapshot)])
     notes = [line for part in parts for lines in part.health_notes for line in lines(report)]
+    blockers = snapshot.blockers if verbose or not snapshot.unreachable_hosts else ()  # they would repeat the alarm
     return _fit_lines(
         f"{snapshot.location}: {_format_state(snapshot)}",
+        *_format_story(report.story),
         _render_nodes(snapshot),
         findings,
-        *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in notices),
+        *(Text(_escape(text), style=style) for text, style in notices),
         Text(f"health      ok{counts}") if report.healthy else Text(f"health      NOT OK{counts}", style="bold red"),
         *map(Text, _format_section("", notes)),
         *([] if snapshot.region is None else [Text(f"region      {snapshot.region}")]),
         f"durability  {snapshot.durability or '-'}",
-        f"tolerates   {snapshot.tolerates}",
-        *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
-        *map(Text, _format_section("hosts", [_format_loss(host) for host in snapshot.hosts if host.problems])),
-        *map(Text, _format_section("zones", [_format_loss(zone) for zone in snapshot.zones])),
+        *([] if report.story else [f"tolerates   {snapshot.tolerates}"]),
+        *_format_section("risks", [_escape(blocker) for blocker in blockers]),
+        *map(Text, _format_section("hosts", [_escape(host) for host in snapshot.hosts if host.problems])),
+        *map(Text, _format_section("zones", [_escape(zone) for zone in snapshot.zones])),
         *map(Text, _format_added_sections(snapshot, [part.sections for part in parts])),
         *map(Text, _format_policy(snapshot)),
         *_format_added_sections(snapshot, [part.late_sections for part in parts]),
         *_format_scheduled_switchover(snapshot),
+        *(_render_details(snapshot) if verbose else [expand_commands(_DETAILS_HINT)]),
+    )
+
+
+def _format_story(story: Story | None) -> list[str]:
+    if story is None:
+        return []
+    texts = {
+        "failure": story.failure,
+        "response": story.response,
+        "data loss": story.data_loss,
+        "tolerates": story.tolerance,
+        "next step": story.next_step,
+    }
+    return [*(f"{heading:12}{_escape(text)}" for heading, text in texts.items() if text), ""]
+
+
+def _render_details(snapshot: ClusterStatus) -> tuple[RenderableType, ...]:
+    return (
         *_render_voters(snapshot),
         *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
         *([f"sidecars    {len(snapshot.sidecars)} running"] if snapshot.sidecars else []),
-        *map(Text, snapshot.connection_strings.format_lines() if snapshot.connection_strings else ()),
+        *(snapshot.connection_strings.format_lines() if snapshot.connection_strings else ()),
         *_format_section("metrics", [f"{url}  {name}" for name, url in snapshot.metrics.items()]),
         *_format_section("console", list(snapshot.consoles)),
     )
 
 
-def _format_loss(loss: LossForecast) -> str:
-    return escape_for_terminal(expand_commands(str(loss)))
+def _escape(text: object) -> str:
+    return escape_for_terminal(expand_commands(str(text)))
 
 
 def _format_state(snapshot: ClusterStatus) -> str:
@@ -173,6 +194,7 @@ def _format_state(snapshot: ClusterStatus) -> str:
     return f"epoch {snapshot.epoch}, {_PHASE_DESCRIPTIONS.get(snapshot.phase or '', snapshot.phase)}"
 
 
+_DETAILS_HINT = "details     `holdfast status --verbose` adds votes and connection strings"
 _STYLES = {Severity.ALARM: "bold red", Severity.ERROR: "bold red", Severity.WARNING: "yellow"}
 _ANSWERS = {True: "yes", False: "no", None: "unknown"}
 _PHASE_DESCRIPTIONS = {
@@ -222,8 +244,8 @@ def _may_need_manual_failover(snapshot: ClusterStatus) -> bool:
 def _format_policy(snapshot: ClusterStatus) -> list[str]:
     """Format the non-default policy settings as arguments of ``policy set``."""
     changes = [f"{name}={_format_setting(value)}" for name, value in snapshot.policy_changes.items()]
-    rest = expand_commands(f"{'otherwise ' if changes else ''}the defaults (`holdfast config policy show`)")
-    return _format_section("policy", [*changes, rest]) if snapshot.policy else []
+    rest = expand_commands("otherwise the defaults (`holdfast config policy show`)")
+    return _format_section("policy", [*changes, rest]) if snapshot.policy and changes else []
 
 
 def _format_setting(value: object) -> str:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import struct
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from urllib.parse import urlsplit
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -20,11 +23,14 @@ from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.proxy_status import ProxyStatus, VirtualAddressStatus
 from holdfast.core.model.rehearsal import RehearsalReport
-from holdfast.core.model.topology import ProxyRecord
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.dcs.proxy_hosts import read_proxy_hosts
 from holdfast.ha.components import ProxyFacts, find_proxy_host, list_components
 from holdfast.ha.failover_forecast import NodeReports
 from holdfast.system.waiting import Wait
+
+_HOST_TIMEOUT_S = 1.5
+"""Time in which a host must accept or refuse a connection after a request has failed. It allows one retransmission."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +79,41 @@ async def survey_components(
         {name for name, url in agent_urls.items() if url in slow_urls},
     )
     return ComponentSurvey(components, responses, removed)
+
+
+async def find_unreachable_hosts(
+    topology: ClusterTopology, reports: NodeReports, survey: ComponentSurvey
+) -> tuple[str, ...]:
+    """Return the hosts on which no process has responded, and no known port accepts or refuses a connection."""
+    ports = defaultdict[str, set[int | None]](set)
+    responding = set()
+    for name, address in topology.addresses.items():
+        hostname = parse_hostname(address.api_url)
+        if reports.get(name) is not None:
+            responding.add(hostname)
+        elif name in reports:
+            ports[hostname] |= {urlsplit(address.api_url).port, address.postgres_port}
+    for response in survey.responses:
+        hostname = parse_hostname(response.proxy.write_address)
+        if response.status is not None or response.answers_clients:
+            responding.add(hostname)
+        elif response.was_queried and hostname == parse_hostname(response.proxy.api_url or ""):
+            ports[hostname].add(int(response.proxy.write_address.rpartition(":")[2]))
+    addresses = [(name, port) for name in ports.keys() - responding for port in ports[name] if port]
+    silences = await asyncio.gather(*(_is_silent(*address) for address in addresses))
+    responding.update(name for (name, _), is_silent in zip(addresses, silences, strict=True) if not is_silent)
+    hosts = {identify_host(topology, name) for name, _ in addresses if name not in responding}
+    return tuple(sorted(hosts - {"", *(component.host for component in survey.components if component.may_be_slow)}))
+
+
+async def _is_silent(hostname: str, port: int) -> bool:
+    try:
+        async with Wait(_HOST_TIMEOUT_S, max_factor=3):
+            _, writer = await asyncio.open_connection(hostname, port)
+    except (OSError, UnicodeError) as error:
+        return isinstance(error, TimeoutError) or getattr(error, "errno", None) == errno.EHOSTUNREACH
+    writer.close()
+    return False
 
 
 async def _find_slow_urls(cluster: ClusterClient, errors_by_url: Mapping[str, AgentUnavailableError]) -> set[str]:

@@ -14,7 +14,13 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.api.procedure.types import ProcedureStatus
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
-from holdfast.cluster.components import ComponentSurvey, assess_proxy, is_reconnecting, survey_components
+from holdfast.cluster.components import (
+    ComponentSurvey,
+    assess_proxy,
+    find_unreachable_hosts,
+    is_reconnecting,
+    survey_components,
+)
 from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.cluster.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
@@ -176,6 +182,8 @@ class ClusterStatus:
     size_limit: Finding | None = None
     """The failures that the cluster does not tolerate by its declaration, which leave it healthy."""
     sidecars: tuple[ProxyRecord, ...] = ()
+    unreachable_hosts: tuple[str, ...] = ()
+    """The hosts that neither accept nor refuse a connection, if they were probed."""
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
@@ -291,8 +299,11 @@ async def _read_operations(
     return _Operations(procedures, values)
 
 
-async def read_status(cluster: ClusterClient) -> ClusterStatus:
-    """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised."""
+async def read_status(cluster: ClusterClient, *, probes_hosts: bool = False) -> ClusterStatus:
+    """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised.
+
+    With ``probes_hosts``, the result has ``unreachable_hosts``, which takes longer while there is one.
+    """
     readers = {name: read for part in load_status_parts() for name, read in part.readers.items()}
     supervised = cluster.is_supervised()
     running = cluster.is_running()
@@ -362,6 +373,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         else (),
         policy=policy.flatten() if running and reachable else {},
         components=survey.components,
+        unreachable_hosts=await find_unreachable_hosts(topology, reports, survey) if probes_hosts and running else (),
         hosts=tolerance.hosts,
         zones=tolerance.zones,
         policy_changes=policy.get_non_default_values(),

@@ -14,7 +14,7 @@ from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.failover_forecast import NodeReports
 from holdfast.ha.health_checks import HealthCondition
 
-_TARGET_KINDS: Mapping[str, ComponentKind] = {
+TARGET_KINDS: Mapping[str, ComponentKind] = {
     RehearsalKind.SERVER: ComponentKind.AGENT,
     RehearsalKind.AGENT: ComponentKind.AGENT,
     RehearsalKind.DCS: ComponentKind.DCS,
@@ -157,17 +157,17 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
     down = {c.host for c in components if c.kind is ComponentKind.AGENT and c.problem and not c.may_be_slow}
     missing |= {(c.kind, c.name) for c in components if c.kind is ComponentKind.DCS and c.host in down}
     for component in components:
-        subject = component.name
-        place = ""
-        if component.kind is ComponentKind.PROXY:
-            subject = f"proxy {component.name}".strip()
-            place = f"on {component.host}, " if component.host else ""
         if component.problem is not None:
-            yield replace(_describe_missing(component, component.problem), subject=subject)
+            yield replace(_describe_missing(component, component.problem), subject=component.subject)
         for failure in component.failures:
-            if (_TARGET_KINDS.get(failure.kind), failure.target) not in missing:
-                message = place + failure.message
-                yield Finding("rehearsal_failed", Severity.ALARM, message, failure.error, failure.hint, subject)
+            if (TARGET_KINDS.get(failure.kind), failure.target) not in missing:
+                yield describe_failure(component, failure)
+
+
+def describe_failure(component: Component, failure: RehearsalFailure) -> Finding:
+    place = f"on {component.host}, " if component.kind is ComponentKind.PROXY and component.host else ""
+    message = place + failure.message
+    return Finding("rehearsal_failed", Severity.ALARM, message, failure.error, failure.hint, component.subject)
 
 
 def _describe_missing(component: Component, problem: str) -> Finding:

@@ -161,6 +161,10 @@ STALE_DATA = frozenset(
 """The standby does not keep up with the primary."""
 
 
+def describe_unreachable_peers(names: Collection[str]) -> Finding:
+    return _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(sorted(names))}.")
+
+
 def find_finding(report: NodeReport, conditions: Collection[str]) -> Finding | None:
     """Return the first finding in the report whose code is one of ``conditions``."""
     return next((finding for finding in report.findings if finding.code in conditions), None)
@@ -246,7 +250,7 @@ class HealthChecks:
             if name in voters and self._persists(f"peer {name}", peer.responded_ms or "never", now_ms)
         ]
         if unreachable:
-            yield _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(unreachable)}.")
+            yield describe_unreachable_peers(unreachable)
         committed = o.cluster_state.committed if o.cluster_state is not None else None
         is_needed = committed is not None and o.member in (committed.leader, *committed.quorum.members)
         if self._persists("unverified", is_needed and not o.is_wal_verified, now_ms):

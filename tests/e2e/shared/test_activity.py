@@ -72,6 +72,7 @@ async def test_ended_lock_queue_is_traced_to_its_blocker_after_the_loss_of_the_p
         await blocker.execute("UPDATE orders SET note = 'hunter2' WHERE id = 7")
         waiters = [asyncio.create_task(run_client(cluster, "deploy", "ALTER TABLE orders ADD paid boolean"))]
         await console.sign_in(cluster.layout.read_secret("api-token"))
+        await console.open_tab("Sessions and queries")
         await expect(page.locator("#sessions")).to_contain_text("1 session waiting")
         waiters += [asyncio.create_task(run_client(cluster, "shop", LONG_QUERY)) for _ in range(5)]
         await expect(page.locator("#sessions")).to_contain_text("6 sessions waiting")
@@ -88,6 +89,7 @@ async def test_ended_lock_queue_is_traced_to_its_blocker_after_the_loss_of_the_p
         await wait_for_events(
             cluster, lambda events: any(e.detail.get("outcome") == "signalled" and "alice" in str(e) for e in events)
         )
+        await console.open_tab("History")
         queue = page.locator("#activity .box", has_text=f"Up to 6 sessions waited on {old}")
         await expect(queue.locator(".blocker")).to_contain_text(BLOCKING)
 
@@ -112,6 +114,7 @@ async def test_ended_lock_queue_is_traced_to_its_blocker_after_the_loss_of_the_p
                 while not await page.get_by_role("button", name="Zoom out").is_visible():
                     await chart.drag_to(chart, target_position={"x": 100, "y": 50}, steps=3)
             await page.get_by_role("button", name="Zoom out").click()
+            await console.open_tab("Incidents")
             async with page.expect_popup() as popup:
                 await page.get_by_role("button", name=f"Open report {state.epoch}").click()
             section = (await popup.value).get_by_role("region", name="Activity before the incident")

@@ -74,6 +74,7 @@ async def test_console_survives_the_loss_of_its_host_and_switches_over(cluster: 
             await console.wait_for_primary(new)
             await console.wait_for_headline("Degraded")
             await expect(page.locator(f"[data-node={old}]")).to_contain_text("no response")
+            await expect(page.locator("#story")).to_contain_text(re.compile(f"Promoted {new}.*Not ruled out"))
         await console.check_accessibility()
         await wait_until_healthy(cluster)
         await expect(page.locator(f"[data-node={old}]")).to_contain_text(re.compile("streaming.* · in quorum"))
@@ -143,10 +144,12 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
                 await client.execute("COMMIT")
         epoch = (await read_cluster_state(cluster)).epoch
         await wait_for_events(cluster, lambda events: has_client_impact(events, epoch))
+        await console.open_tab("Sessions and queries")
         async with await connect(await cluster.direct_dsn(new)) as client:
             async with asyncio.timeout(TIMEOUT_S):
                 while HOSTILE not in await page.locator("#queries").inner_text():
                     await client.execute(f'SELECT pg_sleep(1) AS "{HOSTILE}", 1 AS "{"w" * 60}"'.encode())
+        await console.open_tab("Incidents")
         async with page.expect_popup() as popup:
             await page.get_by_role("button", name=f"Open report {epoch}").click()
         report = await popup.value
@@ -163,7 +166,9 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
             for scheme in ("light", "dark"):
                 await page.set_viewport_size({"width": width, "height": 800})
                 await page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
-                await console.check_accessibility()
+                for tab in await page.get_by_role("tab").all():
+                    await tab.click()
+                    await console.check_accessibility()
                 await expect(await console.open_dialog("Switch over")).to_be_enabled()
                 await console.check_accessibility()
                 await page.keyboard.press("Escape")

@@ -85,7 +85,7 @@ async def test_status_shows_health_status_and_evidence_of_each_voter(cluster: Lo
     assert (status["votes_needed"], [v["name"] for v in status["voters"]]) == (2, list(cluster.nodes))
     by_name = {v["name"]: v for v in status["voters"]}
     assert by_name[leader]["rule"] == "health.running"
-    done = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root)
+    done = await asyncio.to_thread(holdfast, "status", "--verbose", "--dir", cluster.layout.root)
     assert "0 of 3 voters consider the primary failed; 2 must agree" in done.stdout
 
 

@@ -58,6 +58,8 @@ async def test_component_is_missing_until_it_works_or_is_removed(cluster: HostCl
 async def test_proxy_of_a_replaced_host_is_forgotten(cluster: HostCluster) -> None:
     lost = cluster.hosts["n3"]
     lost.power_off()
+    status = await wait_for_alarms(cluster, ("host_unreachable", "n3"))
+    assert "systemctl" not in str(status["findings"])
     cluster.add_host("n4").run("n4/install.sh")
     for arguments in (("add", "n4"), ("remove", "n3")):
         done = await cluster.holdfast("node", *arguments)

@@ -112,6 +112,7 @@ async def test_console_opened_after_a_failover_shows_the_time_before_it(tmp_path
         console = await stack.enter_async_context(open_as_reader(cluster, new))
         page = console.page
         await check_history(console, lost_at, new)
+        await console.open_tab("Overview")
         states = [name + ("no response" if name == old else "healthy") for name in sorted(cluster.nodes)]
         await expect(page.locator("#etcd li")).to_have_text(states)
         await expect(page.locator("#virtual-address .badge")).to_have_text(f"on {await cluster.find_vip_holder()}")

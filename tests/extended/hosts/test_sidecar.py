@@ -186,7 +186,7 @@ async def test_frozen_sidecar_with_an_open_transaction_delays_a_switchover_by_a_
     await wait_for_primary(cluster)
     session = await connect(cluster)
     session.execute("INSERT INTO t VALUES (1)")
-    assert "sidecars    1 running" in (await cluster.holdfast("status")).stdout  # it has reported its backend by now
+    assert "sidecars    1 running" in (await cluster.holdfast("status", "--verbose")).stdout  # it has reported by now
     frozen = cluster.hosts[SIDECAR_HOST].freeze()
     delay_s = await switch_over() - usual_s
     print(f"the switchover took {usual_s:.1f} s, and {delay_s:.1f} s more with the frozen sidecar")

@@ -181,7 +181,7 @@ async def test_address_stays_with_its_clients_and_leaves_the_primary_without_the
     async with vip_cluster() as cluster:
         holder = await get_holder(cluster)
         assert holder.name != "n1"
-        status = (await cluster.holdfast("status")).stdout
+        status = (await cluster.holdfast("status", "--verbose")).stdout
         assert cluster.write_dsns[0].partition("@")[2].replace("/app?", "/?") in status
         for user in ("postgres", "holdfast-proxy"):
             search = f"cd /; runuser -u {user} -- find /etc/holdfast-vip /run/holdfast-vip -writable"

@@ -37,6 +37,9 @@ class Console:
     async def wait_for_primary(self, node: str) -> None:
         await expect(self.page.locator(f".primary[data-node={node}] .badge")).to_have_text("primary")
 
+    async def open_tab(self, name: str) -> None:
+        await self.page.get_by_role("tab", name=name).click()
+
     async def open_dialog(self, action: str) -> Locator:
         """Click an action, and return the button that confirms it."""
         await self.page.locator("#actions").get_by_role("button", name=action).click()
@@ -59,6 +62,9 @@ class Console:
             area.dispatchEvent(new MouseEvent("mouseleave"));
             return [...legends];
         }"""
+        await self.open_tab("History")
+        await expect(self.page.locator(f"#{card} .u-over")).to_be_visible()
+        await self.page.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
         return list(await self.page.locator(f"#{card}").evaluate(script))
 
     async def check_accessibility(self) -> None:

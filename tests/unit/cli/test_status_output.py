@@ -19,7 +19,7 @@ from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.core.model.health_report import HealthReport
+from holdfast.core.model.health_report import HealthReport, Story
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
@@ -58,6 +58,21 @@ def render(status: ClusterStatus) -> list[str]:
         _render_status(status, HealthReport(status.healthy, tuple(status.list_findings())))
     )
     return page.getvalue().splitlines()
+
+
+def test_healthy_status_is_short_and_has_no_addresses() -> None:
+    strings = build_connection_strings(["db1:6432"], None)
+    lines = render(replace(STATUS, connection_strings=strings, consoles=("http://db1:8008/console",)))
+    assert len(lines) <= 15
+    assert not any("db1" in line for line in lines)
+
+
+def test_story_comes_first_and_is_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+    story = Story(3, "", "n2 \x1b[2J", "", "unknown", "nothing", "Wait.")
+    _show(STATUS, HealthReport(False, story=story), as_json=False)
+    text = capsys.readouterr().out
+    assert [line[:12].strip() for line in text.splitlines()[1:5]] == ["failure", "data loss", "tolerates", "next step"]
+    assert "\x1b" not in text
 
 
 def test_clone_progress_is_shown() -> None:
@@ -212,7 +227,7 @@ def test_status_fits_the_terminal_except_for_what_is_copied(
     report = HealthReport(False, (finding,))
 
     monkeypatch.setenv("COLUMNS", str(width))
-    _show(status, report, as_json=False)
+    _show(status, report, as_json=False, verbose=True)
     text = capsys.readouterr().out
     assert [line for line in text.splitlines() if len(line) > width] == [f"    {sql};", *strings.format_lines()[:5]]
     assert text.count(command) == 5

@@ -34,6 +34,11 @@ class Component:
     may_be_slow: bool = False
     """True if the ``problem`` is a delay of a process that may be working. It counts as missing even so."""
 
+    @property
+    def subject(self) -> str:
+        """The subject of the findings about it."""
+        return f"proxy {self.name}".strip() if self.kind is ComponentKind.PROXY else self.name
+
     def fails(self, kind: RehearsalKind, target: str) -> bool:
         return any(failure.kind == kind and failure.target == target for failure in self.failures)
 

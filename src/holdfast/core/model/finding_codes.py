@@ -123,6 +123,13 @@ TUNING_CHECK: Final = CodeGroup(
 )
 
 GROUPS: Final = (
+    CodeGroup(
+        50,
+        "host_unreachable",
+        Area.NOW,
+        "runbooks/findings.md",
+        "Check the power and the network of the host. `holdfast check failover` shows what a failover needs.",
+    ),
     OUTAGE,
     DISK_SPACE,
     CodeGroup(

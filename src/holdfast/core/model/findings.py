@@ -86,6 +86,8 @@ class Finding:
     """Statements of the remedy. They run in ``database`` (any, if None) on ``sql_node`` (the primary, if None)."""
     sql_node: str | None = None
     commands: tuple[str, ...] = ()
+    consequences: tuple[str, ...] = ()
+    """The findings that this one explains, and that are not listed on their own."""
 
     @property
     def area(self) -> Area:
@@ -174,6 +176,7 @@ def render_finding(finding: Finding, expand: Callable[[str], str] = str) -> Iter
     if finding.severity is Severity.PASSED:
         return
     yield from (f"  DETAIL: {expand(line)}" for line in finding.detail.splitlines())
+    yield from (f"  CONSEQUENCE: {expand(line)}" for line in finding.consequences)
     if finding.action:
         yield f"  AUTOMATIC ACTION: {finding.action}"
     yield f"  HINT: {expand(finding.remedy)}"

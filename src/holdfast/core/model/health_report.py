@@ -14,6 +14,20 @@ CLUSTER_CREATING: Final = "cluster_creating"
 
 
 @dataclass(frozen=True, slots=True)
+class Story:
+    """The answers to an operator's first questions in ``epoch``. A text is empty if nothing has been observed."""
+
+    epoch: int | None
+    title: str
+    """The present cause; empty if there is none any more."""
+    failure: str
+    response: str
+    data_loss: str
+    tolerance: str
+    next_step: str
+
+
+@dataclass(frozen=True, slots=True)
 class HealthReport(JsonRecord):
     """All findings, the most probable cause first. ``ready`` is the health that operations require."""
 
@@ -23,6 +37,7 @@ class HealthReport(JsonRecord):
     scheduled_age_s: float | None = None
     losses: tuple[LossForecast, ...] = ()
     """The effect of losing each host and each zone."""
+    story: Story | None = None
 
     @property
     def healthy(self) -> bool:
@@ -48,4 +63,5 @@ class HealthReport(JsonRecord):
             "omitted": dict(self.omitted),
             "scheduled_age_s": self.scheduled_age_s,
             "losses": [asdict(loss) for loss in self.losses],
+            "story": self.story and asdict(self.story),
         }

@@ -11,7 +11,8 @@ from aiohttp import web
 from playwright.async_api import Page, async_playwright, expect
 
 from holdfast.cluster.status import NodeStatus, read_status
-from holdfast.core.model.health_report import HealthReport
+from holdfast.core.model.components import LossForecast
+from holdfast.core.model.health_report import HealthReport, Story
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.features.console.site import build_site
@@ -102,6 +103,35 @@ async def test_old_data_stays_visible_with_its_age_and_is_never_healthy(page: Pa
     await expect(page.locator("#activity.stale")).to_contain_text("No sample shows")
 
 
+async def test_first_screen_has_the_story_until_a_newer_status_contradicts_it(page: Page, responses: Responses) -> None:
+    def publish(name: str, data: object, age_s: float) -> None:
+        sections[name] = {"data": data, "interval_s": 1, "age_s": age_s, "collected_s": -age_s}
+
+    sections: dict[str, object] = {}
+    empty = await read_status(create_client(MemoryDcs("main")))
+    hosts = (LossForecast("host", "n2", ("n2",), ("writes would wait",)),)
+    status = replace(empty, epoch=2, phase="serving", primary="n2", wait_reason=None, hosts=hosts)
+    story = Story(2, "host n1 does not respond", "n1 failed", "promoted n2", "unknown", status.tolerates, "Check n1.")
+    loss = {"candidate": "n3", "reason": "", "rpo_bytes": 0, "blockers": []}
+    publish("status", status.to_dict(), 2)
+    publish("findings", HealthReport(False, story=story).to_dict(), 2)
+    publish("readiness", {"primary": "n2", "on_primary_loss": loss, "slots_not_ready": []}, 2)
+    responses["/console/state"] = {"cluster": "main", "members": {}, "witnesses": [], "sections": sections}
+    responses["/console/activity"] = {"message": "timed out"}
+    await page.set_viewport_size({"width": 1440, "height": 900})
+    await Console(page).sign_in("secret")
+    await expect(page.locator("#headline h1")).to_have_text("Degraded: host n1 does not respond")
+    await expect(page.locator("#story dt")).to_have_text(["Failure", "Response", "Data loss", "Tolerates", "Next step"])
+    await expect(page.locator("#topology")).to_be_in_viewport(ratio=1)
+    await expect(page.locator("#readiness .figure")).to_have_text("Not ready")
+    await expect(page.locator("#incidents")).to_be_hidden()
+    await Console(page).open_tab("Incidents")
+    await expect(page.locator("#incidents")).to_be_visible()
+
+    publish("status", replace(status, epoch=3).to_dict(), 1)
+    await expect(page.locator("#story")).to_be_hidden()
+
+
 async def test_only_observed_holders_and_loads_are_shown(page: Page, responses: Responses) -> None:
     sections: dict[str, object] = {}
 
@@ -151,6 +181,7 @@ async def test_missing_marks_samples_and_progress_are_named(page: Page, response
     await expect(page.locator("#throughput .legend")).to_contain_text("no samples")
     assert "p95 29 s; p99 ≥ 30 s" in (await console.read_chart("latency"))[0]
     assert ["incomplete" in legend for legend in await console.read_chart("lag")] == [False, True]
+    await console.open_tab("Overview")
     await expect(page.locator("#ramp")).to_contain_text("14 min of at least 15 min")
     await expect(page.locator("#ramp progress")).to_have_attribute("value", "0.1")
 

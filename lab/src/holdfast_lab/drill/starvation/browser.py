@@ -27,6 +27,7 @@ _PROGRAMS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chr
 _TIMEOUT_S: Final = DrillTimeouts().host_command_timeout_s
 _POLL_INTERVAL_S: Final = 0.2
 _READ_VIEW: Final = """
+document.querySelectorAll("[role=tabpanel]").forEach((panel) => panel.removeAttribute("hidden"));
 ["#headline h1", "#topology", "#findings", "#sessions"].map((part) => document.querySelector(part)?.innerText ?? "")
 """
 

@@ -27,7 +27,10 @@ _FAILURES: Final = frozenset(HealthCondition) - {
 }
 """Findings that call a component failed, rather than slow or unknown."""
 
-_OUTAGES: Final = ("dead", "unreachable", "hung", "storage_stalled", "disk_full", "no_primary", "writes_blocked")
+_OUTAGES: Final = (
+    *("host_unreachable", "dead", "unreachable", "hung", "storage_stalled"),
+    *("disk_full", "no_primary", "writes_blocked"),
+)
 
 Output = Mapping[str, Any]
 

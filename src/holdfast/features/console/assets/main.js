@@ -49,6 +49,7 @@ function render(client, actions) {
   const health = views.assess(client);
   byId("hero").className = health[0];
   patch(byId("headline"), views.renderHeadline(health));
+  patch(byId("story"), views.renderStory(client));
   document.title = [health[1], client.cluster, "Holdfast"].filter(Boolean).join(" · ");
   const isAlias = client.cluster && !client.canFailOver;
   patch(byId("session"), el("b", client.cluster),
@@ -56,6 +57,13 @@ function render(client, actions) {
     el("span.soft", client.isOperator ? "Operator" : "Read-only"), el("button", { "data-sign-out": "" }, "Sign out"),
     isAlias && el("p.warn", `This address depends on one agent. To fail over between agents, open ${Object.values(client.members)[0]}/console.`));
   actions.render();
+}
+
+function selectTab(selected) {
+  for (const tab of byId("tabs").children) {
+    tab.setAttribute("aria-selected", tab === selected);
+    byId(tab.getAttribute("aria-controls")).hidden = tab !== selected;
+  }
 }
 
 function signOut(reason = "") {
@@ -83,6 +91,7 @@ async function run(client) {
   const activity = new Activity(client);
   addEventListener("click", ({ target }) => {
     const { action, report, stop, session, signOut: isLeaving } = target.closest("button")?.dataset ?? {};
+    if (target.matches("[role=tab]")) selectTab(target);
     if (action) actions.open(action);
     if (report) openReport(client, report);
     if (stop) confirmStop(client, session, stop);

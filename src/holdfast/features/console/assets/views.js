@@ -4,6 +4,7 @@ import { badge, bytes, clock, count, duration, el, icon, number, prose, sql, tim
 
 /** Replaces a reassuring status in a stale section. */
 const UNKNOWN = "Unknown until the data is current.";
+const TITLE_LENGTH_MAX = 60;
 /** Show a state. One from stale data is labelled, and never has the tone of health. */
 const stateBadge = ([tone, text], isFresh) => (isFresh ? badge(tone, text) : badge(tone === "good" ? "idle" : tone, `last known: ${text}`));
 const soft = (...children) => el("p.soft", ...children);
@@ -30,6 +31,21 @@ function listFindings(report, client) {
   return report.findings.filter((f) => !(hasRecovered && f.severity === "alarm"));
 }
 
+/** Return the story, unless the status, which is collected more often, has moved on. */
+function findStory(client) {
+  const { story, ready } = client.sections.findings?.data ?? {};
+  const s = client.sections.status?.data;
+  return story && s && story.epoch === s.epoch && ready === s.healthy && story.tolerance === s.tolerates ? story : null;
+}
+
+export function renderStory(client) {
+  const story = findStory(client);
+  if (!story) return null;
+  const rows = { Failure: story.failure, Response: story.response, "Data loss": story.data_loss, Tolerates: story.tolerance, "Next step": story.next_step };
+  const asOf = !client.isFresh("findings") && client.isCurrent("status") && ["As of", timestamp(client.sections.findings.since)];
+  return facts([...Object.entries(rows).map(([name, text]) => text && [name, sentence(text)]), asOf]);
+}
+
 /** Return the tone, the title and the explanation of the cluster's health. Stale data never counts as healthy. */
 export function assess(client) {
   const { data: s, since, error } = client.sections.status ?? {};
@@ -52,8 +68,9 @@ function assessStatus(s, client) {
   if (!s.primary && !isFollowing(s)) return ["warn", "Changing the primary", `Epoch ${s.epoch} is ${s.phase}. The proxies hold new statements`];
   if (s.paused) return ["warn", "Paused", "There is no automatic failover until the cluster is resumed"];
   const subject = isFollowing(s) ? `This is a standby region. ${describeRegion(s.region)}` : `Primary ${s.primary}`;
-  const summary = `${subject}. Fault tolerance: ${s.tolerates}`;
-  if (!s.healthy) return ["warn", "Degraded", summary];
+  const story = findStory(client);
+  const summary = story ? subject : `${subject}. Fault tolerance: ${s.tolerates}`;
+  if (!s.healthy) return ["warn", story?.title && story.title.length <= TITLE_LENGTH_MAX ? `Degraded: ${story.title}` : "Degraded", summary];
   const { data: report, since, error } = client.sections.findings ?? {};
   const isFresh = client.isFresh("findings");
   const problem = report && listFindings(report, client).find((f) => isSerious(f) || (f.area === "now" && f.severity !== "notice"));
@@ -71,6 +88,7 @@ function renderFinding(f) {
   return el("li", { "data-code": f.code }, badge(...(SEVERITIES[f.severity] ?? SEVERITIES.warning)),
     el("div", subject && el("b", `${subject}: `), sentence(f.message),
       soft([...f.detail.split("\n"), f.action && `Automatic action: ${f.action}`, f.hint].map(sentence)),
+      f.consequences?.length > 0 && el("div.consequences", f.consequences.map((text) => soft(text))),
       remedy.map((line) => el("p", el("code", line))), soft(el("code", f.code), " · Runbook: ", el("code", f.runbook_command))));
 }
 
@@ -190,10 +208,14 @@ export function renderReadiness({ primary, on_primary_loss: loss, untolerated = 
   const status = client.sections.status?.data;
   if (status?.dcs_reachable && status.primary !== primary) return soft("The primary has changed. Waiting for a new forecast.");
   const risks = [...untolerated, ...component_faults, ...loss.blockers, ...slots_not_ready];
+  // The status is newer than the forecast, which must not reassure while the headline denies it.
+  const isDegraded = status?.healthy === false;
+  const isDenied = isDegraded && (status.paused || !status.dcs_reachable || status.hosts.some((host) => host.problems.length));
+  if (isDegraded && !risks.length) risks.push(status.tolerates);
   const rto = client.sections.incidents?.data?.rto;
   const rpo = region ? `RPO ${known(region.rpo_ms, duration)}`
     : loss.rpo_bytes === null ? "Unknown" : loss.is_async ? `At least ${bytes(loss.rpo_bytes)} of WAL` : "No acknowledged commit";
-  const state = !loss.candidate || untolerated.length ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
+  const state = !loss.candidate || untolerated.length || isDenied ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
   return [
     el("p.figure", stateBadge(state, client.isFresh("readiness"))),
     loss.candidate
@@ -244,7 +266,7 @@ const table = (columns, rows) =>
     el("tbody", rows.map((row) => el("tr", row.map((cell, i) => el(`td.${columns[i][1]}`, { "data-label": columns[i][0] }, cell))))));
 
 export function renderQueries({ top, slower, problems }) {
-  const statement = (q) => [sql(q.text), soft(`role ${q.user} · database ${q.database} · ${q.nodes?.join(", ") ?? q.node}`)];
+  const statement = (q) => [sql(q.text), soft(`role ${q.user} · database ${q.database} · ${q.nodes?.join(", ") ?? q.node}`, q.has_own_comment && [" · ", el("b", "marked as Holdfast's own")])];
   const figures = (...titles) => [["Statement", "text"], ...titles.map((title) => [title, "n"])];
   return [
     Object.entries(problems).map(([node, text]) => soft(`${node} is not included: `, prose(text))),

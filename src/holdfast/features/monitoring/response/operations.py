@@ -31,7 +31,7 @@ async def diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, tuple[Finding
     nodes = {}
     unchecked = []
     try:
-        status = await read_status(cluster)
+        status = await read_status(cluster, probes_hosts=True)
         for member in status.nodes if status.running else ():
             node = await samples[member.name] if member.agent_alive else "the agent does not respond"
             if isinstance(node, str):

@@ -1,0 +1,142 @@
+"""Grouping of findings by their cause. A finding stays on its own unless the observations tie it to another."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from holdfast.core.model.components import Component, ComponentKind
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
+from holdfast.ha.components import TARGET_KINDS, describe_failure
+from holdfast.ha.health_checks import describe_unreachable_peers
+
+HOST_UNREACHABLE: Final = "host_unreachable"
+_ABSENCE_CODES: Final = frozenset(
+    {
+        *("unreachable", "agent_unreachable", "proxy_unavailable", "component_missing"),
+        *("not_examined", "circuit_open", "reads_excluded"),
+    }
+)
+"""The findings that say no more about their subject than that it does not respond."""
+_TLS_ERROR: Final = re.compile(r"\bSSL|\btls\.\w+_file\b")
+"""The mark of OpenSSL's errors, or the name of a setting in ``[tls]``."""
+_HOST_HINT: Final = (
+    "Check the power and the network of {host}. Its services start when it boots. If it cannot return, replace it: see "
+    "`holdfast manual admin/membership`."
+)
+
+
+class _Group(NamedTuple):
+    """A cause, and the findings that it replaces. ``unanswered`` has the voters that it keeps from answering."""
+
+    cause: Finding
+    members: Sequence[Finding]
+    unanswered: Collection[str] = ()
+
+
+class _Attempt(NamedTuple):
+    """A failed rehearsal, with the hosts at its ends."""
+
+    reporter: Component
+    failure: RehearsalFailure
+    hosts: set[str]
+
+
+def group_findings(
+    findings: Sequence[Finding], components: Sequence[Component], unreachable_hosts: Collection[str]
+) -> list[Finding]:
+    """Return the findings, with those that another explains moved into its ``consequences``.
+
+    ``unreachable_hosts`` are the hosts that neither accept nor refuse a connection.
+    """
+    groups = [
+        *(_group_host(host, findings, components) for host in unreachable_hosts),
+        *_group_agents(findings),
+        *_group_rehearsals(components),
+        *_group_address_faults(findings, components),
+    ]
+    remaining = list(findings)
+    causes = []
+    for cause, members, unanswered in groups:
+        found = [finding for finding in members if finding in remaining]
+        if not found:
+            continue
+        found += (finding for finding in remaining if _lacks_only(finding, unanswered, groups))
+        remaining = [finding for finding in remaining if finding not in found]
+        effects = found if cause.code == HOST_UNREACHABLE else found[1:]
+        action = next((finding.action for finding in found if finding.action), "")
+        causes.append(replace(cause, action=action, consequences=tuple(map(_describe_consequence, effects))))
+    return [*causes, *remaining]
+
+
+def _describe_consequence(finding: Finding) -> str:
+    detail = f" ({finding.detail.rstrip('.')})" if finding.code in ("rehearsal_failed", "peer_unreachable") else ""
+    return f"{finding.subject}: {finding.message}{detail} [{finding.code}]"
+
+
+def _lacks_only(finding: Finding, unanswered: Collection[str], groups: Sequence[_Group]) -> bool:
+    """Return whether the finding is a voter's report that it lacks the answers of just the voters that have a cause."""
+    explained = {name for group in groups for name in group.unanswered}
+    reports = (describe_unreachable_peers(set(names) - {finding.subject}) for names in (unanswered, explained))
+    return bool(unanswered) and replace(finding, subject="") in reports
+
+
+def _group_host(host: str, findings: Sequence[Finding], components: Sequence[Component]) -> _Group:
+    own = [component for component in components if component.host == host]
+    subjects = {component.subject for component in own}
+    detail = "It neither accepts nor refuses connections."
+    hint = _HOST_HINT.format(host=host)
+    return _Group(
+        Finding(HOST_UNREACHABLE, Severity.ALARM, "the host does not respond", detail, hint, host),
+        [finding for finding in findings if finding.subject in subjects and finding.code in _ABSENCE_CODES],
+        [component.name for component in own if component.kind is ComponentKind.AGENT],
+    )
+
+
+def _group_agents(findings: Sequence[Finding]) -> Iterator[_Group]:
+    for cause in findings:
+        if cause.code == "agent_unreachable":
+            codes = (cause.code, "not_examined")
+            yield _Group(
+                cause, [f for f in findings if f.subject == cause.subject and f.code in codes], [cause.subject]
+            )
+
+
+def _group_rehearsals(components: Sequence[Component]) -> Iterator[_Group]:
+    """Group similar failures that have a host in common: of TLS, of one kind of connection, or with the same error."""
+    hosts = {(component.kind, component.name): component.host for component in components}
+    voters = {component.host: component.name for component in components if component.kind is ComponentKind.AGENT}
+    similar = defaultdict[tuple[str, ...], list[_Attempt]](list)
+    for component in components:
+        for failure in component.failures:
+            kind = TARGET_KINDS.get(failure.kind)
+            target = hosts.get((kind, failure.target), "") if kind else ""
+            key: tuple[str, ...] = (failure.kind,) if target else (component.host, failure.error)
+            if _TLS_ERROR.search(failure.error):
+                key = ("tls",)
+            similar[key].append(_Attempt(component, failure, {component.host, target} - {""}))
+    for attempts in similar.values():
+        common = set.intersection(*(attempt.hosts for attempt in attempts))
+        if not common:
+            continue
+        attempts.sort(key=lambda attempt: attempt.failure.kind != RehearsalKind.START)  # that error names the file
+        members = [describe_failure(attempt.reporter, attempt.failure) for attempt in attempts]
+        reporter = attempts[0].reporter
+        cause = members[0]
+        if len(members) > 1:
+            is_elsewhere = reporter.kind is ComponentKind.AGENT and common != {reporter.host}
+            message = f"on {reporter.host}, {cause.message}" if is_elsewhere else cause.message
+            cause = replace(cause, message=message, subject=" and ".join(sorted(common)))
+        affects_agents = any(attempt.failure.kind == RehearsalKind.AGENT for attempt in attempts)
+        yield _Group(cause, members, [voters[host] for host in common if host in voters and affects_agents])
+
+
+def _group_address_faults(findings: Sequence[Finding], components: Sequence[Component]) -> Iterator[_Group]:
+    """Group the hosts that report the same fault of the virtual address, such as several holders."""
+    for problem in dict.fromkeys(c.problem for c in components if c.kind is ComponentKind.VIP and c.problem):
+        if members := [f for f in findings if f.code == "component_missing" and f.detail == problem]:
+            yield _Group(members[0], members)

@@ -1,0 +1,96 @@
+"""Grouping of findings by their cause."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from holdfast.core.model.components import Component, ComponentKind
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
+from holdfast.ha.causes import group_findings
+from holdfast.ha.components import describe_components
+from holdfast.ha.health_checks import describe_unreachable_peers
+
+SILENT = "It does not respond."
+
+
+def agent(name: str, *failures: RehearsalFailure, problem: str | None = None) -> Component:
+    return Component(ComponentKind.AGENT, name, name, problem, failures)
+
+
+def failure(kind: RehearsalKind, target: str, error: str = "timed out") -> RehearsalFailure:
+    return RehearsalFailure(kind, target, f"cannot use the {kind} of {target}", error, "Open the port.")
+
+
+def lacks(reporter: str, *names: str) -> Finding:
+    return replace(describe_unreachable_peers(names), subject=reporter)
+
+
+def group(components: Sequence[Component], *others: Finding, lost: Sequence[str] = ()) -> list[Finding]:
+    return group_findings([*describe_components(components), *others], components, lost)
+
+
+def summarize(findings: Sequence[Finding]) -> list[tuple[str, str, int]]:
+    return [(finding.code, finding.subject, len(finding.consequences)) for finding in findings]
+
+
+DOWN = (
+    agent("n1", problem=SILENT),
+    Component(ComponentKind.DCS, "n1", "n1", SILENT),
+    Component(ComponentKind.PROXY, "10.0.0.1:6432", "n1", SILENT),
+    agent("n2"),
+    agent("n3"),
+)
+
+
+def test_lost_host_is_one_alarm_without_a_command_to_run_on_it() -> None:
+    findings = group(DOWN, lacks("n2", "n1"), lacks("n3", "n1"), lost=["n1"])
+    assert summarize(findings) == [("host_unreachable", "n1", 5)]
+    assert "systemctl" not in str(findings[0].to_dict())
+
+
+def test_stopped_services_of_a_reachable_host_keep_their_hints() -> None:
+    assert summarize(group(DOWN, lacks("n2", "n1"))) == [
+        ("agent_unreachable", "n1", 1),
+        ("component_missing", "n1", 0),
+        ("proxy_unavailable", "proxy 10.0.0.1:6432", 0),
+    ]
+
+
+def test_findings_that_may_have_another_cause_stay() -> None:
+    others = [
+        lacks("n2", "n1", "n3"),
+        Finding("dcs_not_writable", Severity.ALARM, "no etcd", subject="n3"),
+        Finding("disk_full", Severity.ALARM, "no space", subject="n1"),
+    ]
+    assert group(DOWN, *others, lost=["n1"])[1:] == others
+
+
+def test_blocked_path_is_one_alarm_that_names_both_ends() -> None:
+    components = [agent("n2", failure(RehearsalKind.AGENT, "n3")), agent("n3", failure(RehearsalKind.AGENT, "n2"))]
+    findings = group(components, lacks("n2", "n3"), lacks("n3", "n2"))
+    assert summarize(findings) == [("rehearsal_failed", "n2 and n3", 3)]
+
+
+def test_host_that_all_others_cannot_use_is_the_subject() -> None:
+    refused = failure(RehearsalKind.SERVER, "n1")
+    (finding,) = group([agent("n1"), agent("n2", refused), agent("n3", refused)])
+    assert (finding.subject, finding.message) == ("n1", f"on n2, {refused.message}")
+
+
+def test_errors_of_tls_on_one_host_are_one_alarm_that_names_the_file() -> None:
+    rejected = failure(RehearsalKind.SERVER, "n2", "[SSL: CERTIFICATE_VERIFY_FAILED]")
+    invalid = failure(RehearsalKind.START, "", "tls.cert_file is not valid")
+    findings = group([agent("n1", rejected, invalid, failure(RehearsalKind.AGENT, "n2")), agent("n2")])
+    assert [(f.detail, len(f.consequences)) for f in findings] == [(invalid.error, 1), ("timed out", 0)]
+
+
+def test_unrelated_rehearsals_are_not_grouped() -> None:
+    components = [
+        agent("n1", failure(RehearsalKind.SERVER, "n2"), failure(RehearsalKind.START, "", "no key")),
+        agent("n2"),
+        agent("n3", failure(RehearsalKind.SERVER, "n4"), failure(RehearsalKind.START, "", "no key")),
+        agent("n4"),
+    ]
+    assert set(group(components)) == set(describe_components(components))
