@@ -28,6 +28,8 @@ _REPORT_TIMEOUT_S: Final = 60
 _FAILOVER_TIMEOUT_S: Final = 60
 _RECOVERY_TIMEOUT_S: Final = 180
 _STATUS_INTERVAL_S: Final = 2
+_SETTLE_S: Final = 40
+"""Time after a fault by which every process has repeated its rehearsals and reports their failures."""
 
 
 @dataclass(slots=True)
@@ -38,6 +40,8 @@ class FaultOutcome:
     result: str = "missed"
     evidence: str = ""
     reported_after_s: float | None = None
+    causes: list[str] = field(default_factory=list)
+    """The alarms and errors of ``status`` once every process has had the time to notice a reported fault."""
     healthy_after_s: float | None = None
     """Time from the end of the fault until ``status`` succeeded; None if it never did."""
 
@@ -78,7 +82,9 @@ class _Trials:
         hosts = [roles[role] for role in fault.roles]
         undo = await asyncio.to_thread(fault.inject, hosts)
         await self._wait_for_finding(fault, hosts, outcome)
-        if outcome.result != "reported":
+        if outcome.result == "reported":
+            await self._check_single_cause(fault, hosts, outcome)
+        else:
             # The loss of a faulty standby would take the fault with it. The primary is last, so the roles stay.
             others = [host for role, host in roles.items() if role is not Role.PRIMARY and host not in hosts]
             await self._lose_hosts([*others, roles[Role.PRIMARY]], outcome)
@@ -123,6 +129,16 @@ class _Trials:
                 outcome.reported_after_s = round(elapsed_s, 1)
                 return
             await asyncio.sleep(_STATUS_INTERVAL_S)
+
+    async def _check_single_cause(self, fault: LatentFault, hosts: Sequence[Host], outcome: FaultOutcome) -> None:
+        await asyncio.sleep(max(0, _SETTLE_S - (outcome.reported_after_s or 0)))
+        await self._is_healthy()
+        names = [name for host in hosts for name in (host.name, host.address)]
+        causes = [finding for finding in self._findings if finding["severity"] in ("alarm", "error")]
+        outcome.causes = [_describe(finding) for finding in causes]
+        if len(causes) != 1 or not fault.is_named_by(causes[0], names):
+            self._result.problems.append(f"{fault.name}: status does not show it as the one cause: {outcome.causes}")
+            self._report(self._result.problems[-1])
 
     async def _lose_hosts(self, victims: Sequence[Host], outcome: FaultOutcome) -> None:
         """Cut the power of each host in turn, because the worst one is not known."""
@@ -211,7 +227,7 @@ LATENT_FAULTS: Final = DrillDefinition(
     name="latent-faults",
     title="The cluster has a hidden fault",
     fault="In turn, each service is stopped, each port is blocked between two hosts, and each secret is wrong on one.",
-    proves="Within a minute, `status` names the host and the part, or else the loss of the worst host is survived.",
+    proves="Within a minute, `status` names the host and the part as one cause, or the worst host may be lost.",
     run=run_latent_faults,
     scenarios=("A1",),
     needs_hosts=True,
