@@ -58,8 +58,13 @@ async def _diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport
             return await part.diagnose(cluster)
     status = await read_status(cluster, probes_hosts=True)
     findings = explain_degradation(status, [escalate_outdated_checks(finding) for finding in status.list_findings()])
-    findings = group_findings(findings, status.components, status.unreachable_hosts)
+    findings = group_by_cause(status, findings)
     return status, HealthReport(status.healthy, sort_findings(findings), losses=(*status.hosts, *status.zones))
+
+
+def group_by_cause(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:
+    unused_upstream = None if any(node.streaming for node in status.nodes) else status.primary
+    return group_findings(findings, status.components, status.unreachable_hosts, unused_upstream)
 
 
 def explain_degradation(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:

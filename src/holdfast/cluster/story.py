@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from holdfast.accounting.loss_proof import assess_losses, get_quorums_by_epoch
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 RECENT_MS: Final = 3_600_000
 """Time for which a failover is told although the former primary has returned."""
+_FAILURE_STATES: Final = ("dead", "unreachable", "hung", "storage stalled", "disk full")
 
 LostReports = tuple[Sequence[LostTransactionReport], Sequence[str]]
 """The agents' reports on lost transactions, and the nodes whose reports are missing."""
@@ -33,6 +35,8 @@ class PrimaryChange:
     epochs: tuple[int, ...]
     health_state: str
     """The assessment of the former primary that led to the election; empty if none was recorded."""
+    detected_ms: float
+    """Unix time."""
 
 
 def find_change(status: ClusterStatus, events: Sequence[Event], now_ms: float) -> PrimaryChange | None:
@@ -44,12 +48,28 @@ def find_change(status: ClusterStatus, events: Sequence[Event], now_ms: float) -
         )
         is_recent = not history.switchover and now_ms - history.began_at_ms < RECENT_MS
         is_planned = history.switchover and status.healthy
-        if history.epoch == status.epoch and (is_missing or is_recent) and not (is_planned or status.primary_lost):
-            assessments = (e for e in own_events if e.kind == "health_status.changed" and e.epoch < history.epoch)
-            states = [str(e.detail.get("state")) for e in assessments if e.detail.get("about") == history.old_primary]
-            state = next((state for state in reversed(states) if state not in ("healthy", "unknown")), "")
-            return PrimaryChange(history, (*get_quorums_by_epoch(own_events), history.epoch), state)
+        is_current = history.epoch == status.epoch and not status.primary_lost
+        if (
+            is_current
+            and status.primary not in status.unreachable_hosts
+            and (is_missing or is_recent)
+            and not is_planned
+        ):
+            epochs = (*get_quorums_by_epoch(own_events), history.epoch)
+            return PrimaryChange(history, epochs, *_find_detection(history, own_events))
     return None
+
+
+def _find_detection(history: FailoverHistory, events: Sequence[Event]) -> tuple[str, float]:
+    """Return the last failure state of the former primary and its start. The history can begin with mere overload."""
+    state = ""
+    detected_ms = history.began_at_ms + (history.opened_ms or 0)
+    for event in takewhile(lambda event: event.kind != "epoch.opened", events):
+        new_state = str(event.detail.get("state"))
+        if event.kind == "health_status.changed" and new_state in _FAILURE_STATES and new_state != state:
+            state = new_state
+            detected_ms = event.time_ms
+    return state, detected_ms
 
 
 def tell_story(
@@ -74,14 +94,17 @@ def tell_story(
     response = _describe_response(status, causes)
     is_electing = status.primary_lost is not None or status.phase in ("electing", "promoting")
     data_loss = "unknown until there is a primary" if is_electing else ""
-    if change is None and status.unreachable_hosts and status.primary and not is_electing and events:
+    if status.primary in status.unreachable_hosts and not is_electing:
+        response = response or "none yet: the voters have not agreed that the primary has failed"
+        data_loss = "unknown while the primary does not respond"
+    elif change is None and status.unreachable_hosts and status.primary and not is_electing and events:
         response = response or f"no recent failover is recorded; the primary is {status.primary}"
     if change is not None:
         history = change.history
         if not history.switchover:
             primary = f"the primary {history.old_primary}" if history.old_primary else "the primary"
             state = f" ({change.health_state})" if change.health_state else ""
-            failures.append(f"the failure of {primary}{state} was detected at {_format_time(history.began_at_ms)}")
+            failures.append(f"the failure of {primary}{state} was detected at {_format_time(change.detected_ms)}")
         if history.serving_ms is not None:
             response = "; ".join(filter(None, (_describe_change(history, history.serving_ms), response)))
             data_loss = _describe_loss(change, events, lost_reports)

@@ -47,14 +47,18 @@ class _Attempt(NamedTuple):
 
 
 def group_findings(
-    findings: Sequence[Finding], components: Sequence[Component], unreachable_hosts: Collection[str]
+    findings: Sequence[Finding],
+    components: Sequence[Component],
+    unreachable_hosts: Collection[str],
+    unused_upstream: str | None = None,
 ) -> list[Finding]:
     """Return the findings, with those that another explains moved into its ``consequences``.
 
-    ``unreachable_hosts`` are the hosts that neither accept nor refuse a connection.
+    ``unreachable_hosts`` are the hosts that neither accept nor refuse a connection. ``unused_upstream`` is the primary
+    if no standby streams from it.
     """
     groups = [
-        *(_group_host(host, findings, components) for host in unreachable_hosts),
+        *(_group_host(host, findings, components, unused_upstream) for host in unreachable_hosts),
         *_group_agents(findings),
         *_group_rehearsals(components),
         *_group_address_faults(findings, components),
@@ -85,14 +89,18 @@ def _lacks_only(finding: Finding, unanswered: Collection[str], groups: Sequence[
     return bool(unanswered) and replace(finding, subject="") in reports
 
 
-def _group_host(host: str, findings: Sequence[Finding], components: Sequence[Component]) -> _Group:
+def _group_host(
+    host: str, findings: Sequence[Finding], components: Sequence[Component], unused_upstream: str | None
+) -> _Group:
     own = [component for component in components if component.host == host]
     subjects = {component.subject for component in own}
+    members = [finding for finding in findings if finding.subject in subjects and finding.code in _ABSENCE_CODES]
+    members += (finding for finding in findings if finding.code == "not_streaming" and unused_upstream in subjects)
     detail = "It neither accepts nor refuses connections."
     hint = _HOST_HINT.format(host=host)
     return _Group(
         Finding(HOST_UNREACHABLE, Severity.ALARM, "the host does not respond", detail, hint, host),
-        [finding for finding in findings if finding.subject in subjects and finding.code in _ABSENCE_CODES],
+        members,
         [component.name for component in own if component.kind is ComponentKind.AGENT],
     )
 

@@ -29,6 +29,7 @@ def event(at_s: int, source: str, kind: str, epoch: int, **detail: JsonValue) ->
 def fail_over(state: str = "unreachable") -> list[Event]:
     return [
         event(1, "n1", "epoch.serving", 1, leader="n1"),
+        event(30, "n2", "health_status.changed", 1, about="n1", state="overloaded"),
         event(60, "n2", "health_status.changed", 1, about="n1", state=state),
         event(61, "n2", "epoch.opened", 2, quorum=str(Quorum(frozenset({N2, N3}), 1))),
         event(62, "n2", "epoch.serving", 2, leader="n2"),
@@ -82,3 +83,6 @@ def test_earlier_failover_is_not_told_during_the_next(status: ClusterStatus) -> 
     assert find_change(replace(status, epoch=3), REJOINED, 100_000) is None
     story = tell(replace(status, primary_lost="dead"), REJOINED, LOST)
     assert (story.response, story.data_loss) == ("", "unknown until there is a primary")
+    story = tell(replace(status, unreachable_hosts=("n2",)), REJOINED, LOST)
+    assert story.response.startswith("none yet")
+    assert story.data_loss.startswith("unknown")

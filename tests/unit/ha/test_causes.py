@@ -67,6 +67,12 @@ def test_findings_that_may_have_another_cause_stay() -> None:
     assert group(DOWN, *others, lost=["n1"])[1:] == others
 
 
+def test_standby_that_does_not_stream_is_a_consequence_only_of_a_lost_primary() -> None:
+    findings = [*describe_components(DOWN), Finding("not_streaming", Severity.ALARM, "no WAL", subject="n2")]
+    assert len(group_findings(findings, DOWN, ["n1"], "n1")) == 1
+    assert len(group_findings(findings, DOWN, ["n1"], "n3")) == 2
+
+
 def test_blocked_path_is_one_alarm_that_names_both_ends() -> None:
     components = [agent("n2", failure(RehearsalKind.AGENT, "n3")), agent("n3", failure(RehearsalKind.AGENT, "n2"))]
     findings = group(components, lacks("n2", "n3"), lacks("n3", "n2"))

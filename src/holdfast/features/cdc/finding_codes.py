@@ -12,7 +12,7 @@ GROUPS: Final = (
         "consumer_direct",
         Area.SETUP,
         "admin/cdc.md",
-        "Let the consumer use a replication connection to a proxy's read-write port, which `holdfast status` shows.",
+        "Let the consumer use a replication connection to a proxy's read-write port (`holdfast status --verbose`).",
     ),
     CodeGroup(
         3200,

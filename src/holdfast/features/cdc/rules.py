@@ -300,7 +300,7 @@ def describe_direct_consumer(name: str) -> Finding:
         Severity.WARNING,
         f'the consumer of logical slot "{name}" does not stream through the proxy',
         "It can receive commits that a failover discards, and then skip others, so a failover loses the slot.",
-        "Let the consumer use a replication connection to a proxy's read-write port, which `holdfast status` shows.",
+        "Let the consumer use a replication connection to a proxy's read-write port (`holdfast status --verbose`).",
     )
 
 

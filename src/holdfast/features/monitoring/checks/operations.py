@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from holdfast.api.agent_client import AgentTimeoutError
 from holdfast.api.client import ClusterClient
-from holdfast.cluster.health import escalate_outdated_checks, explain_degradation
+from holdfast.cluster.health import escalate_outdated_checks, explain_degradation, group_by_cause
 from holdfast.cluster.status import ClusterStatus
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
@@ -20,7 +20,6 @@ from holdfast.features.monitoring.checks.types import SCHEDULED_CHECKS_PATH, STI
 from holdfast.features.monitoring.response.error_rules import escalate_overflows
 from holdfast.features.monitoring.response.operations import diagnose
 from holdfast.features.monitoring.timeouts import EVIDENCE_TIMEOUT_MS, SCHEDULED_CHECKS_WAIT_S
-from holdfast.ha.causes import group_findings
 from holdfast.system.waiting import Wait
 
 FIRST_CHECKS_WAIT_S = 180.0
@@ -45,7 +44,7 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
         with suppress(HoldfastError):
             events = await cluster.dcs().read_events(EVENTS_MAX)
             findings = explain_creation(status, findings, events, (started_ms, 1000 * time.time()))
-    findings = group_findings(findings, status.components, status.unreachable_hosts)
+    findings = group_by_cause(status, findings)
     losses = (*status.hosts, *status.zones)
     return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s, losses)
 
