@@ -18,6 +18,7 @@ from holdfast.core.model.cluster_state import ClusterState, NodeChange, NodeOper
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.health_checks import find_finding
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
@@ -265,7 +266,9 @@ class _NodeWatcher:
         problem = report.alarm or failure
         if problem is not None and not report.streaming and report.progress is None:
             # The finding counts the attempts, so an unchanged one precedes this command, and may have been corrected.
-            if report.alarm or failure not in self._first_report.findings or self._retry_wait.has_expired():
+            # It also outlasts a successful start, until the standby has streamed for a while.
+            has_recurred = failure not in self._first_report.findings and report.status is not ServerStatus.STANDBY
+            if report.alarm or has_recurred or self._retry_wait.has_expired():
                 raise HoldfastError(f"{self._node}: {problem} Run the command again to keep waiting")
             self.show(f"{self._node}: waiting for the agent to repeat an attempt that failed earlier")
             return report

@@ -94,8 +94,9 @@ class ActionBackoff:
         completed = self._attempts.pop(kind, _Attempts()).completed
         if kind in _REPAIRS:
             self._attempts[kind] = _Attempts(completed + 1)
-        # The first success ends an alarm about errors. One about repairs without effect lasts until the node is steady.
-        if not completed and self._alarm is not None and self._alarm[0] is kind:
+        # A first copy disproves the earlier errors. Other repairs can succeed without effect, as in a crash loop.
+        is_resolved = kind not in _REPAIRS or (kind is a.Clone and not completed)
+        if is_resolved and self._alarm is not None and self._alarm[0] is kind:
             self._alarm = None
 
     def record_failure(self, kind: ActionType, now_ms: int, error: str | None, *, has_copied: bool = False) -> int:

@@ -15,6 +15,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.server_view import ServerStatus
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N2, make_state, report
 
@@ -47,7 +48,7 @@ async def test_current_former_and_pending_members_can_be_removed(node: str) -> N
 
 def watch_failing_node(*attempt_counts: int) -> _NodeWatcher:
     findings = (Finding("repair_failing", Severity.ALARM, "cannot repair", f"Attempts: {n}.") for n in attempt_counts)
-    reports = [report(N2, streaming=False, findings=(finding,)) for finding in findings]
+    reports = [report(N2, status=ServerStatus.STOPPED, streaming=False, findings=(finding,)) for finding in findings]
     cluster = MagicMock(discover=AsyncMock())
     cluster.agent_client("n2").fetch_report = AsyncMock(side_effect=reports)
     return _NodeWatcher(cluster, "n2", print)

@@ -34,7 +34,7 @@ def repeat(backoff: ActionBackoff, kind: ActionType, times: int) -> list[int]:
     return pauses_ms
 
 
-def test_first_success_ends_the_alarm_about_earlier_errors() -> None:
+def test_first_copy_ends_the_alarm_about_earlier_errors() -> None:
     backoff = ActionBackoff(TIMEOUTS)
     for _ in range(ATTEMPTS_BEFORE_ALARM + 1):
         backoff.record_failure(a.Clone, NOW_MS, "no such directory")
