@@ -22,8 +22,11 @@ _ABSENCE_CODES: Final = frozenset(
     }
 )
 """The findings that say no more about their subject than that it does not respond."""
-_TLS_ERROR: Final = re.compile(r"\bSSL|\btls\.\w+_file\b")
-"""The mark of OpenSSL's errors, or the name of a setting in ``[tls]``."""
+_CREDENTIAL_ERRORS: Final = (
+    r"password authentication failed|\bpostgres\.replication_password_file\b",
+    r"\bSSL|\btls\.\w+_file\b",
+)
+"""For each kind of credential, the error of PostgreSQL or OpenSSL, or the name of the setting."""
 _HOST_HINT: Final = (
     "Check the power and the network of {host}. Its services start when it boots. If it cannot return, replace it: see "
     "`holdfast manual admin/membership`."
@@ -115,7 +118,7 @@ def _group_agents(findings: Sequence[Finding]) -> Iterator[_Group]:
 
 
 def _group_rehearsals(components: Sequence[Component]) -> Iterator[_Group]:
-    """Group similar failures that have a host in common: of TLS, of one kind of connection, or with the same error."""
+    """Group the failures that have a host in common, and the credential, the kind of connection or the error."""
     hosts = {(component.kind, component.name): component.host for component in components}
     voters = {component.host: component.name for component in components if component.kind is ComponentKind.AGENT}
     similar = defaultdict[tuple[str, ...], list[_Attempt]](list)
@@ -124,14 +127,13 @@ def _group_rehearsals(components: Sequence[Component]) -> Iterator[_Group]:
             kind = TARGET_KINDS.get(failure.kind)
             target = hosts.get((kind, failure.target), "") if kind else ""
             key: tuple[str, ...] = (failure.kind,) if target else (component.host, failure.error)
-            if _TLS_ERROR.search(failure.error):
-                key = ("tls",)
+            key = next(((pattern,) for pattern in _CREDENTIAL_ERRORS if re.search(pattern, failure.error)), key)
             similar[key].append(_Attempt(component, failure, {component.host, target} - {""}))
     for attempts in similar.values():
         common = set.intersection(*(attempt.hosts for attempt in attempts))
         if not common:
             continue
-        attempts.sort(key=lambda attempt: attempt.failure.kind != RehearsalKind.START)  # that error names the file
+        attempts.sort(key=lambda attempt: attempt.failure.kind in TARGET_KINDS)  # a local error names the file
         members = [describe_failure(attempt.reporter, attempt.failure) for attempt in attempts]
         reporter = attempts[0].reporter
         cause = members[0]

@@ -92,6 +92,17 @@ def test_errors_of_tls_on_one_host_are_one_alarm_that_names_the_file() -> None:
     assert [(f.detail, len(f.consequences)) for f in findings] == [(invalid.error, 1), ("timed out", 0)]
 
 
+def test_wrong_password_file_explains_the_refused_logins() -> None:
+    refused = failure(
+        RehearsalKind.SERVER, "n2", 'FATAL: password authentication failed for user "holdfast_replication"'
+    )
+    wrong = failure(
+        RehearsalKind.AGREEMENT, "n3", "postgres.replication_password_file (/etc/holdfast/replication) does"
+    )
+    (finding,) = group([agent("n1", refused, wrong), agent("n2"), agent("n3")])
+    assert (finding.subject, finding.detail) == ("n1", wrong.error)
+
+
 def test_unrelated_rehearsals_are_not_grouped() -> None:
     components = [
         agent("n1", failure(RehearsalKind.SERVER, "n2"), failure(RehearsalKind.START, "", "no key")),
