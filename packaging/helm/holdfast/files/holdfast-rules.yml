@@ -531,6 +531,16 @@ groups:
           summary: "90 % of the connection slots of {{ $labels.instance }} are in use."
           action: "Run `holdfast check now`, and reduce the pools or the connections that bypass the proxy."
           runbook: "holdfast manual runbooks/alerts#holdfastconnectionsnearlyexhausted"
+      - alert: HoldfastRenewalOverdue
+        expr: |
+          max by (cluster, instance) (holdfast_node_findings{code="certificate_expiring"}) > 0
+          unless on (cluster, instance) holdfast_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 5m
+        labels: {service: holdfast, severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has not been renewed."
+          action: "Check the timer holdfast-renew on the machine that has the cluster's directory."
+          runbook: "holdfast manual runbooks/alerts#holdfastrenewaloverdue"
       - alert: HoldfastCertificateExpiring
         expr: |
           holdfast_certificate_expiry_timestamp_seconds - time() < 7 * 86400

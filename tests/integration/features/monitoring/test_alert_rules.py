@@ -202,6 +202,7 @@ CASES: dict[str, Case] = {
     "swap": Case("Swapping:warning", {"node_swapped_pages_total": counter(60, 60_000)}),
     "memory": Case("MemoryLow:warning", {"node_memory_available_bytes": fault(50, 4), "node_memory_total_bytes": 100}),
     "sessions": Case("ConnectionsNearlyExhausted:warning", {"node_sessions": fault(50, 95), "node_max_sessions": 100}),
+    "renewal": Case("RenewalOverdue:warning", {EXPIRY: 200 * DAY_S, **finding("certificate_expiring", "warning")}),
     "certificate-20-days": Case("CertificateExpiring:warning", {EXPIRY: fault(90 * DAY_S, 20 * DAY_S)}),
     "certificate-2-days": Case(
         "CertificateExpiring:critical CertificateExpiring:warning",
