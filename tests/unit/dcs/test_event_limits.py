@@ -11,7 +11,7 @@ from holdfast.core.model.event import MAX_DETAIL_BYTES, MAX_TEXT_BYTES, OMITTED,
 from holdfast.dcs.event_log import BURST_KIB, MAX_PENDING_EVENTS, EventLog
 from holdfast.dcs.interface import ALL_EVENTS
 from holdfast.system.tasks import cancel_and_wait
-from holdfast.system.waiting import Wait, WaitOutcome
+from holdfast.system.waiting import Wait
 from holdfast_lab.memory_dcs import MemoryDcs
 
 
@@ -79,6 +79,7 @@ async def test_busy_process_writes_its_events_at_the_latest_time() -> None:
     async def is_written() -> bool:
         return bool(await dcs.read_events())
 
-    assert await Wait(10).until(is_written) is WaitOutcome.DONE
+    await Wait(10).until(is_written)
+    assert await is_written()
     assert time.monotonic() - recorded_s >= Timeouts.max_event_flush_delay_ms / 1000
     await cancel_and_wait(writing)

@@ -25,6 +25,7 @@ RESTORE, UNDO, CONFIRM = "".join(read_commands("admin/restore.md", "Restoring th
 SYSTEM = "system: {locales: [de_DE.UTF-8], directories: [/srv/fast], postgres_uid: 26}\n"
 AS_SUPERUSER = "PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres app -XAt -v ON_ERROR_STOP=1"
 READ_PROCESSES = "systemctl show --property=MainPID holdfast-{agent,etcd,proxy}"
+CHECK_EXPIRY = "openssl x509 -checkend 0 -in /usr/local/served.crt"
 VALIDITY_S = 180
 
 
@@ -136,7 +137,7 @@ def test_timer_outlives_three_certificates_without_a_client_error(control: Contr
             served = ssl.get_server_certificate((ADDRESSES[machine.name], 8009))
             control.bed.shared.joinpath("served.crt").write_text(served)
 
-            wait_until(lambda: control.machine.attempt("openssl x509 -checkend 0 -in /usr/local/served.crt").returncode)
+            wait_until(lambda: control.machine.attempt(CHECK_EXPIRY).returncode != 0)
             assert query(control, "SELECT count(*) FROM pg_stat_replication") == ["2"]
     assert [writer.aborted for writer in writers if writer.aborted] == []
     assert control.run_on_hosts(READ_PROCESSES) == processes

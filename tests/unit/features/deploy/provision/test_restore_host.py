@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import yaml
@@ -45,8 +45,9 @@ class Node:
         spec = importlib.util.spec_from_file_location("restore_host", PLAYBOOKS / "files/restore_host.py")
         assert spec is not None
         assert spec.loader is not None
-        self.program: Any = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(self.program)
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        self.program = cast("Any", module)
         self.root = base / "root"
         self.steps_left = -1
         self.restores = 0
