@@ -129,7 +129,7 @@ def test_timer_outlives_three_certificates_without_a_client_error(control: Contr
     subprocess.run(["cp", "-a", control.clone / "cluster", control.clone / ".ssh", machine.path("/root")], check=True)
     machine.run("cat .ssh/id_ed25519.pub >>.ssh/authorized_keys")
     validity = f"certificates: {{validity_days: {VALIDITY_S / 86_400}}}\n"
-    machine.path("/root/cluster.yml").write_text(FILE + SYSTEM + validity)
+    machine.path("/root").joinpath("cluster.yml").write_text(FILE + SYSTEM + validity)
     processes = control.run_on_hosts(READ_PROCESSES)
     with verified_load([control.build_dsn(DECLARED["vip"])]) as writers:
         machine.run(f"export LANG=C.UTF-8; holdfast init cluster --file cluster.yml; {SCHEDULE}")
