@@ -198,7 +198,9 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
     assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(scenarios) - len(REPLAYED)
     assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 10)],)]
     assert pair.n2.query("table counter", "app") == [(2,)]
-    events = await pair.cluster.wait_for_events(INTERRUPTED_EVENT, lambda found: any(e.detail["tokens"] for e in found))
+    events = await pair.cluster.wait_for_events(
+        INTERRUPTED_EVENT, lambda found: sum(len(InterruptedCommits.model_validate(e.detail).tokens) for e in found) > 2
+    )
     records = [InterruptedCommits.model_validate(event.detail) for event in events]
     assert [response for record in records for response in record.tokens.values()] == [ClientResponse.REPLAYED] * 3
     assert {database for record in records for database in record.untracked} == {"app"}
