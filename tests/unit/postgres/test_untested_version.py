@@ -1,30 +1,17 @@
 """Major versions that are newer than the tested ones. The output of PostgreSQL 19 is modeled on its sources."""
 
-from __future__ import annotations
-
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from holdfast.agent.startup import create_server
-from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.adopt.adopt import _NodeAdoption
-from holdfast.features.upgrade.in_place import service
-from holdfast.features.upgrade.preflight import check_source
 from holdfast.postgres import bootstrap
 from holdfast.postgres.installation import PROGRAMS, Installation, inspect_bin_dir, require_tested_or_allowed
 from holdfast.postgres.wal import control_file
-
-UNTESTED = Installation(Path("/absent"), (19, 0), "setting")
-REFUSAL = r"PostgreSQL 19\.0 .* is not tested .* postgres\.allow_untested_version = 19 "
-
-
-def allow(major: int | None) -> PostgresSettings:
-    return PostgresSettings.model_construct(allow_untested_version=major)  # type: ignore[call-arg]
+from tests.support.untested_version import REFUSAL, UNTESTED, allow
 
 
 def install(directory: Path, output: str) -> Installation:
@@ -50,30 +37,9 @@ def test_tested_version_needs_no_consent(tmp_path: Path) -> None:
     require_tested_or_allowed(install(tmp_path, "18.6"), allow(None))
 
 
-async def create() -> object:
-    await bootstrap.initialize(Mock(installation=UNTESTED, settings=allow(None)))
-    return None
-
-
-async def adopt() -> object:
-    adoption = Mock(settings=Mock(postgres=allow(None)), server=Mock(instance=Mock(installation=UNTESTED)))
-    return await _NodeAdoption.check_settings(adoption)
-
-
-async def upgrade_by_copy() -> object:
-    node = Mock(new=UNTESTED, settings=Mock(postgres=allow(None)))
-    return await check_source(Mock(), node, None, Mock(), allow_materialized_views=False)
-
-
-async def upgrade_in_place() -> object:
-    node = Mock(_find_programs=AsyncMock(return_value=UNTESTED), _instance=Mock(settings=allow(None)))
-    return await service.UpgradeService._check(node, Mock())
-
-
-@pytest.mark.parametrize("operation", [create, adopt, upgrade_by_copy, upgrade_in_place])
-async def test_cluster_does_not_begin_to_use_it_without_consent(operation: Callable[[], Awaitable[object]]) -> None:
+async def test_cluster_is_not_created_without_consent() -> None:
     with pytest.raises(ConfigurationError, match=REFUSAL):
-        await operation()
+        await bootstrap.initialize(Mock(installation=UNTESTED, settings=allow(None)))
 
 
 def test_agent_starts_without_consent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
