@@ -12,14 +12,10 @@ permissions:
 
 jobs:
   lint:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.14-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

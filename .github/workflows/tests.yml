@@ -14,14 +14,9 @@ concurrency:
 
 jobs:
   quick:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     uses: ./.github/workflows/tier.yml
     with:
-      python: ${{ matrix.python }}
-      report: python-${{ matrix.python }}
+      report: quick
 
   full:
     strategy:

@@ -7,9 +7,6 @@ on:
         description: Arguments of .ci/run, separated by spaces
         type: string
         default: ""
-      python:
-        type: string
-        default: "3.11"
       postgresql:
         description: The only major version to test
         type: string
@@ -27,7 +24,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
-      image: python:${{ inputs.python }}-bookworm
+      image: python:3.14-bookworm
       # The tests create namespaces and mounts, and orphaned servers must be reaped.
       options: --privileged --init --shm-size 2g
     steps:

@@ -15,11 +15,10 @@ jobs:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: ["3.11", "3.12", "3.13", "3.14"]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.14-bookworm
       options: --init --shm-size 1g
     steps:
       - uses: actions/checkout@v5
@@ -29,6 +28,6 @@ jobs:
       - run: .ci/test-wheel dist/*.whl
       - uses: actions/upload-artifact@v4
         with:
-          name: wheel-${{ matrix.runner }}-${{ matrix.python }}
+          name: wheel-${{ matrix.runner }}
           path: dist/*.whl
           retention-days: 7

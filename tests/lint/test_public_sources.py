@@ -1,7 +1,5 @@
 """Committed files refer only to public package sources, contain no machine paths, and have consistent locks."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator
@@ -12,7 +10,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = tuple(f"requirements/{kind}.lock" for kind in ("run", "dev", "build", "extras", "lab", "shop"))
+LOCKS = tuple(f"requirements/{kind}.lock" for kind in ("run", "dev", "bootstrap", "build", "extras", "lab", "shop"))
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")

@@ -1,8 +1,7 @@
 """The GitHub workflows are valid, only call the project's scripts, and cannot publish anything."""
 
-from __future__ import annotations
-
 import os
+import re
 import shutil
 import subprocess
 import tomllib
@@ -14,6 +13,7 @@ import yaml
 from holdfast import __version__
 from holdfast.postgres.installation import MIN_MAJOR_VERSION
 from tests.support.project_files import ROOT
+from tools.launcher.environment import read_python_version
 
 WORKFLOWS = sorted((ROOT / ".github/workflows").iterdir())
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -38,22 +38,18 @@ def test_workflow_is_read_only_and_calls_only_scripts_of_the_project(path: Path)
             assert os.access(ROOT / command.split()[0], os.X_OK), command
 
 
-def test_matrices_begin_with_the_oldest_supported_versions() -> None:
+def test_matrix_begins_with_the_oldest_supported_postgresql() -> None:
     jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
-    assert PROJECT["requires-python"] == ">=" + jobs["quick"]["strategy"]["matrix"]["python"][0]
     assert jobs["full"]["strategy"]["matrix"]["postgresql"][0] == str(MIN_MAJOR_VERSION)
 
 
-def test_ci_script_uses_the_newest_python_of_the_matrix() -> None:
-    jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
-    newest = jobs["quick"]["strategy"]["matrix"]["python"][-1]
-    assert f"\nnewest_python={newest}\n" in (ROOT / ".ci/run").read_text()
-
-
-def test_static_checks_run_on_every_tested_python() -> None:
-    lint = yaml.safe_load((ROOT / ".github/workflows/lint.yml").read_text())["jobs"]["lint"]
-    quick = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]["quick"]
-    assert lint["strategy"]["matrix"] == quick["strategy"]["matrix"]
+def test_workflows_and_distributions_use_the_python_of_the_launcher() -> None:
+    version = read_python_version()
+    images = {image for path in WORKFLOWS for image in re.findall(r"image: (python:.*)", path.read_text())}
+    assert images == {f"python:{version}-bookworm"}
+    for directory in (ROOT, ROOT / "client", ROOT / "lab"):
+        project = tomllib.loads((directory / "pyproject.toml").read_text())["project"]
+        assert project["requires-python"] == f">={version}"
 
 
 def test_issue_templates_are_forms() -> None:

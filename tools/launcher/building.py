@@ -30,11 +30,7 @@ def has_compiler() -> bool:
 
 def provide_compiler() -> None:
     """Install what ``packaging/build`` lacks with apt-get. Raises LauncherError if that fails or is not permitted."""
-    from tools.launcher.installing import capture_output, find_python
-
-    python = find_python()[0] or sys.executable
-    include_dir = capture_output([python, "-I", "-c", "import sysconfig; print(sysconfig.get_path('include'))"])
-    is_present = {"gcc": has_compiler(), "python3-dev": os.path.exists(os.path.join(include_dir, "Python.h"))}
+    is_present = {"gcc": has_compiler()}
     has_apt = shutil.which("apt-get")
     if has_apt:
         is_present["libc6-dev"] = os.path.exists("/usr/include/stdio.h")
@@ -43,7 +39,7 @@ def provide_compiler() -> None:
     if not missing:
         return
     if not has_apt:
-        raise LauncherError("the build needs a C compiler and the Python headers: install them")
+        raise LauncherError("the build needs a C compiler: install one")
     names = " ".join(missing)
     if os.geteuid() != 0:
         raise LauncherError(f"the build needs further packages: as root, run apt-get install {names}")
@@ -62,7 +58,7 @@ def start_build(env: str) -> None:
         return
     log = directory + ".log"
     if not has_compiler():
-        print_status(f"{_FALLBACK}: no C compiler was found. On Debian, install gcc and python3-dev")
+        print_status(f"{_FALLBACK}: no C compiler was found. On Debian, install gcc and libc6-dev")
     elif os.path.exists(log) and time.time() - os.stat(log).st_mtime < RETRY_S:
         print_status(f"{_FALLBACK}: the build failed; see {log}, and remove that file to try again")
     elif not os.access(os.path.dirname(env), os.W_OK):

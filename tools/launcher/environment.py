@@ -12,10 +12,12 @@ RUN = "run"
 DEV = "dev"
 BUILD = "build"
 SHOP = "shop"
-LOCKS = {RUN: "requirements/run.lock", **{kind: f"requirements/{kind}.lock" for kind in (DEV, BUILD, SHOP)}}
+BOOTSTRAP = "bootstrap"  # downloads the interpreter of the others
+LOCKS = {kind: f"requirements/{kind}.lock" for kind in (RUN, DEV, BUILD, SHOP, BOOTSTRAP)}
 EXTRAS_LOCK = "requirements/extras.lock"
 LAB_LOCK = "requirements/lab.lock"  # separate, because the artifacts are built from the locks of RUN and the extras
 LAB_PROJECT = "lab/pyproject.toml"
+PYTHON_VERSION_FILE = ".python-version"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""
@@ -37,7 +39,7 @@ KEPT_SETTINGS = {
     "RETRIES CACHE_DIR NO_CACHE_DIR CONFIG_FILE KEYRING_PROVIDER USE_FEATURE",
     "UV": "INDEX DEFAULT_INDEX INDEX_URL EXTRA_INDEX_URL INDEX_STRATEGY FIND_LINKS NO_INDEX INSECURE_HOST NATIVE_TLS "
     "SYSTEM_CERTS HTTP_TIMEOUT HTTP_CONNECT_TIMEOUT HTTP_RETRIES OFFLINE CACHE_DIR NO_CACHE CONFIG_FILE NO_CONFIG "
-    "KEYRING_PROVIDER LINK_MODE PYTHON_INSTALL_DIR PYTHON_INSTALL_MIRROR PYTHON_DOWNLOADS CONCURRENT_DOWNLOADS",
+    "KEYRING_PROVIDER LINK_MODE CONCURRENT_DOWNLOADS",
 }
 UNSAFE_PYTHON_VARIABLES = (
     "PYTHONPATH PYTHONHOME PYTHONSTARTUP PYTHONUSERBASE PYTHONEXECUTABLE PYTHONPLATLIBDIR PYTHONINSPECT PYTHONOPTIMIZE "
@@ -109,17 +111,26 @@ def list_locks(kind: str) -> "list[str]":
     return [LOCKS[kind]] + [LAB_LOCK] * (kind == RUN) + [EXTRAS_LOCK] * has_extras
 
 
+def _read_project_file(name: str) -> bytes:
+    try:
+        with open(os.path.join(ROOT, name), "rb") as stream:
+            return stream.read()
+    except OSError as error:
+        raise LauncherError(f"cannot read {name}: {error.strerror}; the clone is incomplete") from error
+
+
+def read_python_version() -> str:
+    """Return the minor version of Python for which the locked packages have wheels, such as "3.14"."""
+    return _read_project_file(PYTHON_VERSION_FILE).decode().strip()
+
+
 def environment_name(kind: str) -> str:
     """Return a directory name that depends on the locks, the entry points, the interpreter and the clone's path."""
     digest = hashlib.sha256()
     for part in (FORMAT, ROOT, sys.version, sys.base_prefix, os.environ.get("HOLDFAST_PYTHON", "")):
         digest.update(part.encode("utf-8", "surrogateescape") + b"\0")
-    for name in (*list_locks(kind), LAB_PROJECT):
-        try:
-            with open(os.path.join(ROOT, name), "rb") as stream:
-                digest.update(stream.read() + b"\0")
-        except OSError as error:
-            raise LauncherError(f"cannot read {name}: {error.strerror}; the clone is incomplete") from error
+    for name in (*list_locks(kind), LAB_PROJECT, PYTHON_VERSION_FILE):
+        digest.update(_read_project_file(name) + b"\0")
     return f"{kind}-{digest.hexdigest()[:16]}"
 
 

@@ -14,6 +14,7 @@ import sys
 import time
 
 from tools.launcher.environment import (
+    BOOTSTRAP,
     BUILD,
     LAB_PROJECT,
     LOCKS,
@@ -32,10 +33,11 @@ from tools.launcher.environment import (
     list_locks,
     print_status,
     python_path,
+    read_python_version,
 )
 
-MIN_PYTHON = (3, 11)
-PYTHON_VERSIONS = ("3.13", "3.12", "3.11", "3.14")  # in the order of preference, when the default python3 is too old
+MIN_BOOTSTRAP_PYTHON = (3, 10)  # that of py-rattler
+FETCHED_PYTHON = "python{}"  # in PROGRAMS_DIR
 USER_PYTHON_PATTERNS = (".pyenv/versions/{}*/bin/python3", ".local/share/uv/python/cpython-{}*/bin/python3")
 SOURCE_DIRS = ("src", "lab/src", "client/src", "examples/shop")
 GET_UV = "uv (https://docs.astral.sh/uv/)"
@@ -83,42 +85,87 @@ def capture_output(command: "list[str]", errors: bool = False) -> str:
     return result.stdout.decode("utf-8", "replace").strip() if result.returncode == 0 or errors else ""
 
 
-def python_version(python: str) -> str:
-    """Return an interpreter's version, such as "3.11.2", or "" if it is not supported."""
-    code = "import sys; print(sys.implementation.name, '%d.%d.%d' % sys.version_info[:3])"
-    name, _, version = capture_output([python, "-I", "-c", code]).partition(" ")
-    new_enough = version and tuple(int(n) for n in version.split(".")[:2]) >= MIN_PYTHON
-    return version if name == "cpython" and new_enough else ""
+def probe_python(python: str) -> "tuple[str, str]":
+    """Return the real path and the version of an interpreter, or two empty strings unless it is the required one."""
+    code = "import os, sys; print(sys.implementation.name, sys.version.split()[0], os.path.realpath(sys.executable))"
+    name, _, rest = capture_output([python, "-I", "-c", code]).partition(" ")
+    version, _, path = rest.partition(" ")
+    if name == "cpython" and version.startswith(read_python_version() + "."):
+        return path, version
+    return "", ""
 
 
 def python_candidates() -> "list[str]":
-    """Return other interpreters to try, in order of preference."""
+    """Return the interpreters to try, in order of preference."""
+    version = read_python_version()
     patterns = ["/usr/local/bin/python{}"]
     patterns += [os.path.join(top, "versions/{}*/bin/python3") for top in (os.environ.get("PYENV_ROOT"),) if top]
     patterns += [os.path.join(home_dir(), user_paths) for user_paths in USER_PYTHON_PATTERNS if home_dir()]
-    candidates = [which("python" + version) for version in PYTHON_VERSIONS]
-    candidates += [
-        path for version in PYTHON_VERSIONS for pattern in patterns for path in glob.glob(pattern.format(version))
-    ]
+    candidates = [sys.executable, which("python" + version)]
+    candidates += [path for pattern in patterns for path in glob.glob(pattern.format(version))]
+    candidates += [python_path(fetched_python_dir(env_root)) for env_root in candidate_dirs() if has_python(env_root)]
     return [path for path in candidates if path]
 
 
+def fetched_python_dir(env_root: str) -> str:
+    return os.path.join(env_root, PROGRAMS_DIR, FETCHED_PYTHON.format(read_python_version()))
+
+
+def has_python(env_root: str) -> bool:
+    return is_trusted(env_root) and is_complete(fetched_python_dir(env_root))
+
+
 def find_python() -> "tuple[str, str]":
-    """Return the path and version of a supported interpreter, or two empty strings."""
+    """Return the path and version of an interpreter of the required version, or two empty strings."""
     requested = os.environ.get("HOLDFAST_PYTHON", "")
     if requested:
-        path = which(requested)
-        version = python_version(path) if path else ""
-        if not version:
-            raise LauncherError(f"HOLDFAST_PYTHON={requested} is not CPython 3.11 or newer: correct or unset it")
+        path, version = probe_python(which(requested) or requested)
+        if not path:
+            required = read_python_version()
+            raise LauncherError(f"HOLDFAST_PYTHON={requested} is not CPython {required}: correct or unset it")
         return path, version
-    if sys.version_info >= MIN_PYTHON and sys.implementation.name == "cpython" and sys.executable:
-        return sys.executable, "{}.{}.{}".format(*sys.version_info)
-    for path in python_candidates():
-        version = python_version(path)
-        if version:
+    for candidate in python_candidates():
+        path, version = probe_python(candidate)
+        if path:
             return path, version
     return "", ""
+
+
+def provide_python() -> "tuple[str, str]":
+    """Return the result of `find_python`, after downloading the interpreter if necessary. Raises LauncherError."""
+    path, version = find_python()
+    if path:
+        return path, version
+    required = read_python_version()
+    hint = f"install Python {required}, and set HOLDFAST_PYTHON if it is not on PATH"
+    if sys.version_info < MIN_BOOTSTRAP_PYTHON:
+        raise LauncherError(f"requires CPython {required}, which {sys.executable} cannot download. To fix it, {hint}")
+    bootstrap = create_environment(BOOTSTRAP, sys.executable, sys.version.split()[0])
+    env_root = os.path.dirname(bootstrap)
+    lock_fd = acquire_lock(env_root)
+    try:
+        if not has_python(env_root):  # a concurrent launcher may have fetched it
+            print_status(f"fetching Python {required} from conda-forge")
+            fetch_python(bootstrap, fetched_python_dir(env_root), lock_fd)
+    except InstallError as failure:
+        raise LauncherError(f"{failure.summarize()}\nTo fix it, set CONDA_CHANNEL_ALIAS, or {hint}") from failure
+    finally:
+        os.close(lock_fd)
+    return find_python()
+
+
+def fetch_python(bootstrap: str, target: str, lock_fd: int) -> None:
+    """Install conda-forge's interpreter in the directory ``target``. Raises InstallError on failure."""
+    cache = target + ".packages"
+    program = os.path.join(ROOT, "tools/conda_python.py")
+    shutil.rmtree(target, ignore_errors=True)
+    try:
+        command = [python_path(bootstrap), "-I", program, read_python_version(), target, cache]
+        run_step("downloading Python", command, lock_fd)
+        run_step("checking the downloaded Python", [python_path(target), "-I", "-c", "import ssl"], lock_fd)
+    finally:
+        shutil.rmtree(cache, ignore_errors=True)
+    write_marker(target, {"source": "conda-forge"})
 
 
 def find_external_pip(python: str) -> "list[str]":
@@ -145,12 +192,10 @@ def find_installers(python: str) -> "list[tuple[str, list[str]]]":
     uv = which("uv")
     if uv and forced in ("", "uv"):
         candidates.append(("uv", [uv]))
-    has_pip_inside = python and capture_output(
-        [python, "-I", "-c", "import venv, ensurepip; print(ensurepip.version())"]
-    )
+    has_pip_inside = capture_output([python, "-I", "-c", "import venv, ensurepip; print(ensurepip.version())"])
     if has_pip_inside and forced in ("", "venv"):
         candidates.append(("venv", []))
-    if (python and not has_pip_inside and forced != "uv") or forced == "pip":
+    if (not has_pip_inside and forced != "uv") or forced == "pip":
         pip = find_external_pip(python) if capture_output([python, "-I", "-c", "import venv; print(1)"]) else []
         if pip:
             candidates.append(("pip", pip))
@@ -214,7 +259,7 @@ def install_environ() -> "dict[str, str]":
         scratch = next(
             (env_root for env_root in candidate_dirs() if is_trusted(env_root) and os.access(env_root, os.W_OK)), ""
         )
-        for name in ("UV_CACHE_DIR", "PIP_CACHE_DIR", "UV_PYTHON_INSTALL_DIR"):
+        for name in ("UV_CACHE_DIR", "PIP_CACHE_DIR"):
             environ.setdefault(name, os.path.join(scratch, name.lower()))
     return environ
 
@@ -227,7 +272,7 @@ def install_commands(
     locks = [os.path.join(ROOT, lock) for lock in list_locks(kind)]
     env_python = python_path(env)
     if name == "uv":
-        base = ["--python", python, "--no-python-downloads"] if python else ["--python", ">=3.11,<3.14"]
+        base = ["--python", python, "--no-python-downloads"]
         into = ["--python", env_python, "--require-hashes", "--compile-bytecode"]
         return [
             ("creating a virtual environment", [*command, "venv", "--no-project", *base, env]),
@@ -247,6 +292,13 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
     shutil.rmtree(env, ignore_errors=True)
     for step, command in install_commands(env, kind, python, installer):
         run_step(step, command, lock_fd)
+    if kind != BOOTSTRAP:
+        add_project(env, kind, lock_fd)
+    write_marker(env, {"python": python, "installer": installer[0], "lock": LOCKS[kind]})
+
+
+def add_project(env: str, kind: str, lock_fd: int) -> None:
+    """Check an environment's packages, and add those of the clone. Raises InstallError on failure."""
     packages = "Cython" if kind == BUILD else "aiohttp, click, psycopg, pydantic"
     code = f"import {packages}, sysconfig; print(sysconfig.get_path('purelib'))"
     site = capture_output([python_path(env), "-c", code])
@@ -255,7 +307,9 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
     link_sources(env, site)
     register = [python_path(env), "-I", os.path.join(ROOT, "tools/register_project.py"), LAB_PROJECT, site]
     run_step("registering the lab's commands", register, lock_fd)
-    metadata = {"python": python, "installer": installer[0], "lock": LOCKS[kind]}
+
+
+def write_marker(env: str, metadata: "dict[str, str]") -> None:
     with open(os.path.join(env, MARKER + ".new"), "w", encoding="utf-8") as stream:
         json.dump(metadata, stream)
         stream.flush()
@@ -300,12 +354,13 @@ def choose_env_root() -> str:
 
 def make_environment(kind: str) -> str:
     """Create the environment unless it exists, and return its directory. Raises LauncherError on failure."""
-    python, version = find_python()
+    python, version = provide_python()
+    return create_environment(kind, python, version)
+
+
+def create_environment(kind: str, python: str, version: str) -> str:
+    """Do the work of `make_environment` with the given interpreter."""
     installers = find_installers(python)
-    if not python and not any(name == "uv" for name, _ in installers):
-        here = f"{sys.version_info[0]}.{sys.version_info[1]} ({sys.executable})"
-        hint = f"install Python 3.11 or newer, or {GET_UV}, which can download it, or set HOLDFAST_PYTHON"
-        raise LauncherError(f"requires CPython 3.11 or newer; this is {here}. To fix it, {hint}")
     if not installers:
         hint = f"install Python's venv with pip (Debian, Ubuntu: apt install python3-venv), or {GET_UV}"
         raise LauncherError(f"no package installer found for Python {version} ({python}). To fix it, {hint}")
@@ -315,7 +370,7 @@ def make_environment(kind: str) -> str:
     try:
         if not is_complete(env):
             print_status(f"creating the environment in {env}")
-            try_installers(installers, env, kind, python, f"{version} ({python})" if python else "from uv", lock_fd)
+            try_installers(installers, env, kind, python, f"{version} ({python})", lock_fd)
     finally:
         if not is_complete(env):
             shutil.rmtree(env, ignore_errors=True)

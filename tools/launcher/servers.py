@@ -10,6 +10,7 @@ import json
 import os
 import re
 import shutil
+import sys
 from typing import Callable
 
 from tools.launcher.apt import APT, create_private_lists, download_from_debian_13, list_debian_12_mirrors
@@ -56,8 +57,8 @@ LD_LIBRARY_PATH="{}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}" exec "$top/{}" "$@"
 
 def provide_pip() -> None:
     """Download the distribution's pip if there is no installer, as with Debian's python3 package alone."""
-    python = find_python()[0]
-    if not python or find_installers(python) or os.environ.get("HOLDFAST_INSTALLER", "pip") != "pip":
+    python = find_python()[0] or sys.executable
+    if find_installers(python) or os.environ.get("HOLDFAST_INSTALLER", "pip") != "pip":
         return
     if not (which("apt-get") and which("dpkg-deb")):
         return

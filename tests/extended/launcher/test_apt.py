@@ -1,7 +1,5 @@
 """Downloads from Debian 13, with the real apt-get and a signed archive in a directory."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The launcher compiles the proxy once, in the background, and never runs a stale build."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

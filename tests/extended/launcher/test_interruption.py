@@ -1,7 +1,5 @@
 """Interrupting ./holdfast while it creates the environment."""
 
-from __future__ import annotations
-
 import signal
 import socket
 

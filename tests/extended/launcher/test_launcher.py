@@ -1,7 +1,5 @@
 """The ./holdfast launcher: creating the environment and executing the command."""
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import json

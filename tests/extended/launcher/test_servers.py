@@ -1,7 +1,5 @@
 """The launcher's download of PostgreSQL, etcd and pgBackRest, with stubs of apt-get and conda."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -17,7 +15,7 @@ from tools.launcher.servers import fetch_from_conda, postgresql_packages, wrap_p
 
 NO_COMPILER = (
     "holdfast: the proxy runs uncompiled, which takes several times the CPU time: no C compiler was found. "
-    "On Debian, install gcc and python3-dev\n"
+    "On Debian, install gcc and libc6-dev\n"
 )
 RECORD_CALL = "import json, sys; open({log!r}, 'a').write(json.dumps(sys.argv[1:]) + '\\n')\n"
 APT_GET = """

@@ -4,8 +4,6 @@ The clone has the real launcher and server discovery; the rest of the package is
 with stubs of PostgreSQL and etcd, and local wheels in place of a package index.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -196,7 +194,7 @@ def clone(tmp_path: Path, machine: Machine) -> Clone:
     shutil.copytree(
         REPOSITORY / "tools/launcher", root / "tools/launcher", ignore=shutil.ignore_patterns("__pycache__")
     )
-    for name in (*FINDERS, "lab/pyproject.toml"):
+    for name in (*FINDERS, "lab/pyproject.toml", ".python-version"):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(REPOSITORY / name, root / name)
     (root / "src/holdfast/cli/__main__.py").write_text(STUB_COMMAND)

@@ -1,7 +1,5 @@
 """The product without pg-holdfast-lab."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess
@@ -90,4 +88,4 @@ print(*sys.modules)
 def test_lab_requires_this_version() -> None:
     project = tomllib.loads((ROOT / "lab/pyproject.toml").read_text())["project"]
     assert project["version"] == __version__
-    assert project["dependencies"] == ["networkx>=3.4", f"pg-holdfast=={__version__}"]
+    assert project["dependencies"] == ["networkx>=3.7", f"pg-holdfast=={__version__}"]
