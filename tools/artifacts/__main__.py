@@ -3,8 +3,6 @@
 As root on Debian, a missing compiler is installed. Nothing is uploaded.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Packages and copyright files from a suite of Debian's signed archive. The machine's sources remain unchanged."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tarfile

@@ -1,10 +1,8 @@
-"""The Debian package: the wheel and its locked dependencies in an environment on the distribution's Python.
+"""The Debian package: an interpreter, the wheel and its locked dependencies.
 
-dpkg unpacks the environment to `_UNPACKED_DIR`, where nothing runs. packaging/debian/postinst links its files into a
+dpkg unpacks the environment to `UNPACKED_DIR`, where nothing runs. packaging/debian/postinst links its files into a
 directory for this build, which a later upgrade leaves intact for the processes that still use it.
 """
-
-from __future__ import annotations
 
 import gzip
 import inspect
@@ -19,6 +17,7 @@ from pathlib import Path
 from tools.artifacts import licenses
 from tools.artifacts.archive import STABLE_SUITE, Archive
 from tools.artifacts.dpkg import TEMPLATE_DIR, pack, publish, render, write
+from tools.artifacts.interpreter import UNPACKED_DIR, compile_bytecode, provide_interpreter
 from tools.artifacts.programs import build_programs
 from tools.artifacts.steps import CACHE_DIR, ROOT, BuildError, hash_texts, run, scratch_directory
 from tools.artifacts.wheel import build_wheel
@@ -26,7 +25,6 @@ from tools.launcher.environment import EXTRAS_LOCK, LOCKS, RUN, print_status
 
 _LOCKS = (ROOT / LOCKS[RUN], ROOT / EXTRAS_LOCK)
 _PYTHON = f"python{sysconfig.get_python_version()}"
-_UNPACKED_DIR = "usr/lib/holdfast/unpacked"
 _SITE_DIR = f"lib/{_PYTHON}/site-packages"
 _COMPLETION_FILES = {
     "bash": "usr/share/bash-completion/completions/holdfast",
@@ -48,7 +46,9 @@ def build_deb(output: Path, version: str | None = None, etcd_suite: str | None =
 
     Raises `BuildError` and `LauncherError`.
     """
-    _check_machine()
+    if shutil.which("dpkg-deb") is None:
+        raise BuildError("dpkg-deb was not found: build on the distribution that the hosts run")
+    interpreter, interpreter_licenses = provide_interpreter()
     dependencies = _provide_dependencies()
     with scratch_directory() as scratch:
         # The downloads come first, so that an unreachable mirror is reported before the compilation.
@@ -58,25 +58,26 @@ def build_deb(output: Path, version: str | None = None, etcd_suite: str | None =
         wheel = build_wheel(output, version)
         print_status("building the Debian package")
         root = scratch / "root"
-        environment = root / _UNPACKED_DIR
+        environment = root / UNPACKED_DIR
         # Not hard links: those of a concurrent build would change the files while tar reads them.
-        shutil.copytree(dependencies, environment, symlinks=True)
+        shutil.copytree(interpreter, environment, symlinks=True)
+        shutil.copytree(dependencies, environment, symlinks=True, dirs_exist_ok=True)
         with zipfile.ZipFile(wheel) as archive:
             archive.extractall(environment / _SITE_DIR)
         # RECORD has a hash of every file, so two builds of one version share a directory only if they are equal.
         (record,) = environment.glob(f"{_SITE_DIR}/pg_holdfast-*/RECORD")
         version = wheel.name.split("-")[1]
+        contents = [interpreter_licenses, dependencies.name, *sorted(record.read_text().splitlines())]
         values = {
-            "BUILD": f"{version}-{hash_texts(dependencies.name, *sorted(record.read_text().splitlines()))}",
+            "BUILD": f"{version}-{hash_texts(*contents)}",
             "GLIBC": platform.libc_ver()[1],
-            "PYTHON": _PYTHON,
             "VERSION": convert_version(version),
         }
-        _compile_bytecode(environment, "holdfast")
+        compile_bytecode(environment / "bin/python", environment, environment / _SITE_DIR / "holdfast")
         write(environment / "bin/holdfast", render(TEMPLATE_DIR / "holdfast", values), 0o755)
         _add_system_files(root)
         _add_operator_files(root)
-        _add_documentation(root, dependency_licenses)
+        _add_documentation(root, interpreter_licenses + dependency_licenses)
         return publish(pack(root, TEMPLATE_DIR, values), output)
 
 
@@ -86,52 +87,31 @@ def convert_version(version: str) -> str:
     return re.sub(r"(a|b|rc)", r"~\1", public).replace(".dev", "~~dev") + plus + local
 
 
-def _check_machine() -> None:
-    system_python = Path("/usr/bin/python3")
-    if shutil.which("dpkg-deb") is None or not system_python.exists():
-        raise BuildError(f"dpkg-deb or {system_python} was not found: build on the distribution that the hosts run")
-    if system_python.resolve().name != _PYTHON:
-        raise BuildError(
-            f"the package must be built for the distribution's {system_python.resolve().name}, not for {_PYTHON}: "
-            f"set HOLDFAST_PYTHON={system_python}"
-        )
-
-
 def _provide_dependencies() -> Path:
-    """Return a cached, relocatable environment with everything but Holdfast."""
+    """Return a cached directory with the files that the dependencies add to the interpreter."""
     inputs = [path.read_text() for path in _LOCKS]
-    inputs += [inspect.getsource(_provide_dependencies), inspect.getsource(_compile_bytecode)]
+    inputs += [inspect.getsource(_provide_dependencies), inspect.getsource(compile_bytecode)]
     cached = CACHE_DIR / f"dependencies-{hash_texts(_PYTHON, platform.machine(), *platform.libc_ver(), *inputs)}"
     if cached.exists():
         return cached
     print_status("installing the locked dependencies")
     with scratch_directory() as scratch:
         environment = scratch / "environment"
-        write(environment / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
-        python = environment / "bin/python"
-        python.parent.mkdir()
-        python.symlink_to(f"/usr/bin/{_PYTHON}")
         options = ["--no-deps", "--require-hashes", "--only-binary=:all:", "--no-compile"]
         options += [f"--requirement={lock}" for lock in _LOCKS]
-        run(sys.executable, "-m", "pip", "--python", python, "install", *options)
-        for program in python.parent.iterdir():
+        run(sys.executable, "-m", "pip", "install", "--ignore-installed", f"--prefix={environment}", *options)
+        for program in (environment / "bin").iterdir():
             if program.read_bytes().startswith(b"#!"):  # unused, and it names the temporary directory
                 program.unlink()
-        _compile_bytecode(environment, ".")
+        compile_bytecode(Path(sys.executable), environment, environment / _SITE_DIR)
         if not cached.exists():  # a concurrent build may have been faster
             environment.rename(cached)
     return cached
 
 
-def _compile_bytecode(environment: Path, package: str) -> None:
-    # The services cannot write bytecode, and an image builder may change the modification times.
-    options = ("-q", "-f", "-j0", "--invalidation-mode=checked-hash", "-s", environment)
-    run(environment / "bin/python", "-IB", "-m", "compileall", *options, environment / _SITE_DIR / package)
-
-
 def _add_system_files(root: Path) -> None:
     """Add the command, and the units and completion scripts that the packaged code generates."""
-    python = root / _UNPACKED_DIR / "bin/python"
+    python = root / UNPACKED_DIR / "bin/python"
     (root / "usr/bin").mkdir()
     (root / "usr/bin/holdfast").symlink_to("../lib/holdfast/current/bin/holdfast")
     unit_dir = root / "usr/lib/systemd/system"
@@ -157,7 +137,7 @@ def _add_operator_files(root: Path) -> None:
 def _add_documentation(root: Path, dependency_licenses: str) -> None:
     directory = root / "usr/share/doc/holdfast"
     own = {"Holdfast": (ROOT / "LICENSE").read_text()}
-    own |= licenses.describe_assets(root / _UNPACKED_DIR / _SITE_DIR / "holdfast")
+    own |= licenses.describe_assets(root / UNPACKED_DIR / _SITE_DIR / "holdfast")
     introduction = (TEMPLATE_DIR / "copyright").read_text()
     write(directory / "copyright", introduction + licenses.format_sections(own) + dependency_licenses)
     (directory / "changelog.gz").write_bytes(gzip.compress((ROOT / "CHANGELOG.md").read_bytes(), mtime=0))

@@ -1,7 +1,5 @@
 """Assembly of a Debian package from a directory and the templates in packaging/debian."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The container image, from packaging/Containerfile and the Debian packages."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

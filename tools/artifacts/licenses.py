@@ -4,8 +4,6 @@ Wheels and Go programs rarely include the terms of the libraries that are linked
 copyright files of Debian's packages of the same libraries.
 """
 
-from __future__ import annotations
-
 import base64
 import importlib.metadata
 import json

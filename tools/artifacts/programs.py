@@ -3,8 +3,6 @@
 The original packages would start a service, replace the host's own, or require the libraries of their release.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

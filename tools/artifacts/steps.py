@@ -1,7 +1,5 @@
 """Execution of build tools, and the directories in which they work."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shlex

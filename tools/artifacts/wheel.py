@@ -1,7 +1,5 @@
 """The wheel, with extension modules from the launcher's cache and a platform tag from auditwheel."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys
@@ -41,7 +39,7 @@ def require_compiled(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         missing = set(map(compiled_name, MODULES)).difference(archive.namelist())
     if missing:
-        raise BuildError(f"{wheel.name} is not compiled: it lacks {min(missing)}. Install gcc and python3-dev")
+        raise BuildError(f"{wheel.name} is not compiled: it lacks {min(missing)}. Install gcc and Python's headers")
 
 
 def _copy_sources(target: Path, version: str | None) -> None:

@@ -1,7 +1,5 @@
 """An output directory that follows a cluster file."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from pathlib import Path

@@ -4,8 +4,6 @@ Each has a regular expression for its output. A line that starts with ``!`` has 
 by the cluster with that output.
 """
 
-from __future__ import annotations
-
 _IMPORT = "adopt --from postgresql://app@127.0.0.1:1 --password-file <(echo secret) --superuser-password-file"
 
 ROUTINE = (

@@ -1,7 +1,5 @@
 """The machines of the tutorials as minimal Debian systems, with a local copy of the packages they need."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

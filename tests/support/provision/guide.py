@@ -1,7 +1,5 @@
 """The machines and the package sources that the user guide requires, and its reader's shell."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Clients that write through the proxies while a test changes the hosts."""
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

@@ -4,8 +4,6 @@
 later builds reuse its compiler and its compiled proxy.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex
@@ -29,7 +27,14 @@ echo 'Acquire::Check-Valid-Until false; DPkg::Options:: --force-unsafe-io;' >"$0
 chroot "$0" sh -ec "$3"
 """
 _INSTALL_PYTHON = "command -v python3 || { apt-get update && apt-get install -y --no-install-recommends python3; }"
-_NETWORK_VARIABLES = ("http_proxy", "https_proxy", "no_proxy", "pip_index_url", "pip_trusted_host")
+_NETWORK_VARIABLES = (
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+    "pip_index_url",
+    "pip_trusted_host",
+    "conda_channel_alias",
+)
 
 
 def build_packages(suite: str, output: Path, *options: str) -> list[Path]:
@@ -53,6 +58,7 @@ def run_in_root(root: Path, dist: Path, script: str) -> str:
     variables = {name: value for name, value in os.environ.items() if name.lower() in _NETWORK_VARIABLES}
     variables |= read_proxy_variables()
     variables |= {"PATH": "/usr/sbin:/usr/bin", "PIP_CERT": "/etc/pip-ca.crt", "DEBIAN_FRONTEND": "noninteractive"}
+    variables["SSL_CERT_FILE"] = variables["PIP_CERT"]
     # The namespaces ensure that an interrupted run leaves no mount or process.
     command = ["setpriv", "--pdeathsig=KILL", "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", _ENTER]
     return subprocess.check_output([*command, root, ROOT, dist, script], env=variables, text=True)

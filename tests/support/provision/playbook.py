@@ -1,7 +1,5 @@
 """Bare Debian hosts with SSH and Python, and the machine on which the guide's playbook runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

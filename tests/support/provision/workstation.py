@@ -1,7 +1,5 @@
 """The operator's machine in the tutorial without Ansible, with Holdfast installed from a wheel."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Usage: list-packages.sh DIRECTORY
 #
-# Print FILE,PACKAGE,VERSION,ARCHITECTURE,PYTHON,DIGEST for each package file. The digest covers the
+# Print FILE,PACKAGE,VERSION,ARCHITECTURE,DIGEST for each package file. The digest covers the
 # contents, and so distinguishes two builds of one version.
 set -eu
 
@@ -18,7 +18,6 @@ for file in *.deb; do
     package=$(dpkg-deb --field "$file" Package)
     version=$(dpkg-deb --field "$file" Version)
     architecture=$(dpkg-deb --field "$file" Architecture)
-    python=$(dpkg-deb --field "$file" Depends | sed -n 's/.*\(python3\.[0-9]*\).*/\1/p')
     digest=$(dpkg-deb --info "$file" md5sums | sha256sum | cut -c 1-16)
     case "$seen " in
     *" $package "*) fail "$1 has several files of the package $package: keep only the one to install" ;;
@@ -29,5 +28,5 @@ for file in *.deb; do
         [ "${own:-$version}" = "$version" ] ||
             fail "this machine has Holdfast $own, but $1 has $version: install that version here first"
     fi
-    echo "$file,$package,$version,$architecture,$python,$digest"
+    echo "$file,$package,$version,$architecture,$digest"
 done

@@ -41,11 +41,10 @@ check_etcd_release() {
 }
 
 check_file() {
-    IFS=, read -r file package version architecture python digest
+    IFS=, read -r file package version architecture digest
     hint="build it on the release and the architecture that the hosts run"
     [ "$architecture" = all ] || [ "$architecture" = "$(dpkg --print-architecture)" ] ||
         fail "$file is for $architecture: $hint"
-    [ -z "$python" ] || [ -x "/usr/bin/$python" ] || fail "$file needs $python: $hint"
     present=$(query Version "$package")
     if ! is_installed "$package" || dpkg --compare-versions "$present" lt "$version"; then
         [ "$package" != holdfast-etcd ] || check_etcd_release
