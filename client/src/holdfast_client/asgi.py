@@ -1,7 +1,5 @@
 """ASGI middleware that connects HTTP requests to the library's transactions and reads."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any

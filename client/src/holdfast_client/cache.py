@@ -4,8 +4,6 @@ Only the Redis backend of cashews is used. Its decorators cancel all coalesced c
 is pickle, and its memory backend limits the number of entries but not their size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -18,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from cashews.backends.redis import Redis
 from cashews.exceptions import CacheBackendInteractionError
@@ -27,7 +25,6 @@ from holdfast_client.context import RequestContext, current_request
 from holdfast_client.errors import Overloaded
 from holdfast_client.rules import PRIMARY
 
-T = TypeVar("T")
 Loader = Callable[[], Awaitable[Any]]
 log = logging.getLogger(__name__)
 
@@ -107,7 +104,7 @@ class _SharedCache:
         self._failures = 0
         self._probe_at = 0.0
 
-    async def call(self, command: Callable[[Any], Awaitable[T]]) -> T | None:
+    async def call[T](self, command: Callable[[Any], Awaitable[T]]) -> T | None:
         """Run a command on the backend. Return None if the server is unavailable."""
         # The wait for a connection is outside the timeout, so that a burst of calls does not open the breaker.
         async with self._connections:
@@ -216,7 +213,7 @@ class Cache:
         self._unsent: dict[str, object] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def get(self, key: str, loader: Callable[[], Awaitable[T]]) -> T:
+    async def get[T](self, key: str, loader: Callable[[], Awaitable[T]]) -> T:
         """Return the value of a key, decoded from JSON, and call `loader` if no process has it.
 
         If no stale value exists, raise the loader's exception, or `Overloaded` at a limit or timeout.

@@ -4,8 +4,6 @@ The methods are coroutines, but with a synchronous driver they never suspend, so
 The library's own statements use the underlying psycopg connection, and their errors get the driver's classes.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import socket
@@ -321,9 +319,13 @@ class _SqlAlchemyConnection(Connection):
         self.errors = (psycopg.Error, SQLAlchemyError)
 
     async def _check_out(self, timeout_s: float) -> None:
+        from sqlalchemy import event
+
         self._connection = await resolve(self._source.kw["bind"].connect())
         self._sync_connection = getattr(self._connection, "sync_connection", self._connection)
-        self._initial_options = self._sync_connection.get_execution_options()
+        self._requested_options: set[str] = set()
+        # The connection's own options do not show a request that the driver has refused.
+        event.listen(self._sync_connection, "set_connection_execution_options", self._record_options)
         self.raw = self._sync_connection.connection.driver_connection
 
     async def begin(self, prologue: Sequence[str] = ()) -> None:
@@ -340,9 +342,11 @@ class _SqlAlchemyConnection(Connection):
             await self._enter(self._session.begin())
         return self._session
 
+    def _record_options(self, connection: Any, options: dict[str, Any]) -> None:
+        self._requested_options.update(options)
+
     def has_requested_mode(self) -> bool:
-        options = self._sync_connection.get_execution_options()
-        return options is not self._initial_options and any(name in options for name in _MODE_OPTIONS)
+        return not self._requested_options.isdisjoint(_MODE_OPTIONS)
 
     @staticmethod
     def after_begin(session: Any, transaction: Any, connection: Any) -> None:

@@ -1,7 +1,5 @@
 """The state of one HTTP request, which the middleware shares with transactions and reads."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 

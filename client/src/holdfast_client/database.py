@@ -1,7 +1,5 @@
 """`Database` and `AsyncDatabase`, the synchronous and asynchronous forms of the same operations."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
@@ -10,7 +8,7 @@ import json
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, ClassVar, Final, Generic, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from holdfast_client import queries, rules
 from holdfast_client.connections import Connection, adapt, resolve
@@ -28,13 +26,12 @@ from holdfast_client.runner import (
     complete,
     validate_duration,
 )
-from holdfast_client.transactions import Commit, Definition, Invocation, Scope, is_method, locate_key
+from holdfast_client.transactions import Commit, Definition, Invocation, Scope, is_method, locate_key, read_signature
 
-R = TypeVar("R")
 DEFAULT_KEY_TTL_S: Final = 24 * 3600.0
 
 
-class Done(Commit[R]):
+class Done[R](Commit[R]):
     """The result of a committed transaction."""
 
     @property
@@ -43,7 +40,7 @@ class Done(Commit[R]):
         return complete(self._fetch_position())
 
 
-class AsyncDone(Commit[R]):
+class AsyncDone[R](Commit[R]):
     """The result of a committed transaction."""
 
     @property
@@ -61,11 +58,11 @@ class _Decorated:
         self._run = functools.partial(definition.run, *receiver)
 
     def __get__(self, instance: object, owner: type | None = None) -> Self:
-        is_bound = instance is not None and is_method(inspect.signature(self._definition.function))
+        is_bound = instance is not None and is_method(read_signature(self._definition.function))
         return type(self)(self._definition, instance) if is_bound else self
 
 
-class Transaction(_Decorated, Generic[R]):
+class Transaction[R](_Decorated):
     """A function or method that `Database.transaction` has decorated. Calling it returns the value of `run`."""
 
     def run(self, *args: Any, **kwargs: Any) -> Done[R]:
@@ -91,7 +88,7 @@ class Transaction(_Decorated, Generic[R]):
         return self.run(*args, **kwargs).value
 
 
-class AsyncTransaction(_Decorated, Generic[R]):
+class AsyncTransaction[R](_Decorated):
     """A function that `AsyncDatabase.transaction` has decorated. Calling it returns the value of `run`."""
 
     async def run(self, *args: Any, **kwargs: Any) -> AsyncDone[R]:
@@ -128,7 +125,7 @@ class _Operations:
             raise TypeError("a generator would run after its connection was released. Return a list instead.")
         if inspect.iscoroutinefunction(function) and not self._is_async:
             raise TypeError("Database needs a plain function. Use AsyncDatabase, or arun() in a Django view.")
-        for name, parameter in inspect.signature(function).parameters.items():
+        for name, parameter in read_signature(function).parameters.items():
             if name in reserved and parameter.default is not parameter.empty:
                 raise TypeError(f"the keyword {name} belongs to the library and is not passed on. Rename it.")
 
@@ -196,7 +193,7 @@ class Database(_Operations):
 
     _runner_class = SyncRunner
 
-    def transaction(
+    def transaction[R](
         self,
         *,
         deadline: float = DEFAULT_DEADLINE_S,
@@ -211,7 +208,7 @@ class Database(_Operations):
         """
         return lambda function: Transaction(self._define(function, deadline, name, ignore, idempotent))
 
-    def query(self, *, deadline: float = DEFAULT_DEADLINE_S) -> Callable[[Callable[..., R]], Callable[..., R]]:
+    def query[R](self, *, deadline: float = DEFAULT_DEADLINE_S) -> Callable[[Callable[..., R]], Callable[..., R]]:
         """Decorate a function that only reads. It runs as in `read`, takes the keyword `after`, and is retried."""
 
         def decorate(function: Callable[..., R]) -> Callable[..., R]:
@@ -283,7 +280,7 @@ class AsyncDatabase(_Operations):
 
     _runner_class = AsyncRunner
 
-    def transaction(
+    def transaction[R](
         self,
         *,
         deadline: float = DEFAULT_DEADLINE_S,
@@ -294,7 +291,7 @@ class AsyncDatabase(_Operations):
         """Decorate a coroutine function; see `Database.transaction`."""
         return lambda function: AsyncTransaction(self._define(function, deadline, name, ignore, idempotent))
 
-    def query(
+    def query[R](
         self, *, deadline: float = DEFAULT_DEADLINE_S
     ) -> Callable[[Callable[..., Awaitable[R]]], Callable[..., Coroutine[Any, Any, R]]]:
         """Decorate a coroutine function that only reads; see `Database.query`."""

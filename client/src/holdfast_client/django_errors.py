@@ -1,7 +1,5 @@
 """Django middleware for the library's errors, which Django would turn into 500 before other middleware sees them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.http import HttpResponse

@@ -1,7 +1,5 @@
 """The hash of a call's arguments, and the stored form of its result."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

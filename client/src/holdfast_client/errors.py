@@ -1,7 +1,5 @@
 """Errors of the library. Errors of the driver and of the application are never wrapped in them, except as a cause."""
 
-from __future__ import annotations
-
 
 class ClientError(Exception):
     """The base class of the library's errors."""

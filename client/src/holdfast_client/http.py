@@ -3,8 +3,6 @@
 Error bodies follow RFC 9457. The header follows the IETF draft "The Idempotency-Key HTTP Header Field".
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json
@@ -13,7 +11,6 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Generic, TypeVar
 
 from holdfast_client.errors import InvalidKey, KeyReused, LeaseHeld, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
 
@@ -26,7 +23,6 @@ _KEY = re.compile(r'("?)([!#-+\--\[\]-~]{1,255})\1')
 _LENGTH = re.compile(r"[0-9]{1,18}")
 
 Headers = list[tuple[str, str]]
-App = TypeVar("App")
 
 
 @dataclass(frozen=True)
@@ -140,7 +136,7 @@ class RequestRules:
         return "set-cookie", f"{COOKIE}={value}; {attributes}"
 
 
-class Middleware(Generic[App]):
+class Middleware[App]:
     """The arguments of the ASGI and WSGI middleware.
 
     `secret` signs the cookie; of several, the first signs and all verify. With `require_key`, POST and PATCH requests

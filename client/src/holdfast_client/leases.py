@@ -1,7 +1,5 @@
 """Leases with fencing tokens (Kleppmann, Designing Data-Intensive Applications, chapter 8)."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

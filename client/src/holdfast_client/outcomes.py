@@ -1,7 +1,5 @@
 """The outcome of a key whose row is absent, from the agents' HTTP API (docs/client/outcomes.md)."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import urllib.error

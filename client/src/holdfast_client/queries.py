@@ -1,7 +1,5 @@
 """The library's tables and statements. Every time comes from the database's clock."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SCHEMA_SQL: Final = """\

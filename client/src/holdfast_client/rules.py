@@ -3,8 +3,6 @@
 The SQLSTATEs are those of docs/client/errors.md.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import Enum, auto

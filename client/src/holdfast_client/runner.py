@@ -1,7 +1,5 @@
 """The retry loop, which applies `rules` to attempts, and the enforcement of deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -11,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 
@@ -20,7 +18,6 @@ from holdfast_client.connections import Connection
 from holdfast_client.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, UsageError
 from holdfast_client.rules import Action, Cause, Phase
 
-T = TypeVar("T")
 DEFAULT_DEADLINE_S: Final = 10.0
 CLEANUP_TIMEOUT_S: Final = 1.0
 WATCHDOG_INTERVAL_S: Final = 0.05
@@ -74,7 +71,7 @@ def validate_duration(name: str, seconds: float) -> float:
     return float(seconds)
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, without an event loop."""
     try:
         coroutine.send(None)
@@ -115,7 +112,7 @@ class Runner:
     async def release(self, connection: Connection) -> None:
         await connection.release()
 
-    async def run(self, call: Call, work: Callable[[Connection], Awaitable[T]], *, keep: bool = False) -> T:
+    async def run[T](self, call: Call, work: Callable[[Connection], Awaitable[T]], *, keep: bool = False) -> T:
         """Repeat `work` until it succeeds or the rules end the call. With `keep`, the caller must call `close`."""
         while True:
             call.attempts += 1

@@ -1,17 +1,16 @@
 """Transactions that commit at most once per idempotency key."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import random
 import uuid
+from annotationlib import Format
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg.sql import quote
@@ -25,7 +24,6 @@ from holdfast_client.leases import Lease
 from holdfast_client.rules import Cause, Phase
 from holdfast_client.runner import DEFAULT_DEADLINE_S, Call, Runner, describe
 
-R = TypeVar("R")
 PURGE_PROBABILITY: Final = 1 / 64
 """With `queries.PURGE_ROWS`, expired keys are deleted up to four times as fast as keys are added."""
 _ENDED: Final = "the function ended its own transaction. Return to commit, or raise to roll back."
@@ -36,7 +34,7 @@ _open_transaction: ContextVar[list[Connection] | None] = ContextVar("holdfast_tr
 
 
 @dataclass
-class Commit(Generic[R]):
+class Commit[R]:
     """The result of a call."""
 
     value: R
@@ -70,6 +68,11 @@ def locate_key(key: str | None, scope: Scope, step: str | None) -> dict[str, str
     return {"key": stored, "scope": "" if scope in (None, "") else rules.validate_key(str(scope), "scope")}
 
 
+def read_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature without evaluating its annotations, whose names may exist only for a type checker."""
+    return inspect.signature(function, annotation_format=Format.STRING)
+
+
 def is_method(signature: inspect.Signature) -> bool:
     return next(iter(signature.parameters), None) in ("self", "cls")
 
@@ -82,7 +85,7 @@ class Invocation:
     ) -> None:
         if any(isinstance(value, Iterator | AsyncIterator) for value in (*args, *kwargs.values())):
             raise TypeError("cannot pass an iterator, which a retry would find exhausted. Pass its contents as a list.")
-        signature = inspect.signature(function)
+        signature = read_signature(function)
         index = 1 if is_method(signature) else 0
         self._function = partial(function, *args[:index], **kwargs)
         self._args = args[index:]
@@ -108,7 +111,7 @@ class Definition:
     """True once a claim before the function has been found to affect it; see `_Attempt`."""
 
     def __post_init__(self) -> None:
-        if unknown := set(self.ignore) - set(inspect.signature(self.function).parameters):
+        if unknown := set(self.ignore) - set(read_signature(self.function).parameters):
             raise TypeError(f"ignore names {sorted(unknown)}, but {self.name} has no such parameters.")
         if self.deadline_s >= self.key_ttl_s:
             raise ValueError("a key could expire between two attempts. Use a deadline that is less than key_ttl.")

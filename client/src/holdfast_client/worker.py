@@ -4,8 +4,6 @@ A plain worker exits at its first database error, and leaves a job in state `doi
 The supervisor runs unmodified workers, and observes them through a worker middleware and the job table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -15,7 +13,7 @@ from typing import Any
 
 import psycopg
 from procrastinate import App, JobContext, signals
-from procrastinate.exceptions import AlreadyEnqueued, ConnectorException, UniqueViolation
+from procrastinate.exceptions import AlreadyEnqueued, ConnectorException
 from procrastinate.jobs import JobDeferrer
 from procrastinate.tasks import Task
 
@@ -31,7 +29,7 @@ RETRY_DELAY_S = 0.5
 # The attempt number keeps these statements from affecting a job that was fetched again meanwhile.
 _ATTEMPT = """ FROM (SELECT id FROM procrastinate_jobs
     WHERE id = %(id)s AND attempts = %(attempts)s AND status = 'doing' FOR UPDATE SKIP LOCKED) AS job"""
-_FINISH = "SELECT procrastinate_finish_job_v1(id, %(status)s, false)" + _ATTEMPT
+_FINISH = "SELECT procrastinate_finish_job_v1(id, 'failed', false)" + _ATTEMPT
 _RETRY = "SELECT procrastinate_retry_job_v2(id, NULL, NULL, NULL, NULL)" + _ATTEMPT
 _REASSIGNED = "SELECT id FROM procrastinate_jobs WHERE id = %(id)s AND attempts > %(attempts)s AND status = 'doing'"
 _HEARTBEAT = "UPDATE procrastinate_workers SET last_heartbeat = now() WHERE id = ANY (%(workers)s::bigint[])"
@@ -208,10 +206,8 @@ class _Supervisor:
         limit = (getattr(strategy, "max_attempts", None) or math.inf) if strategy else 0
         if attempts >= limit + EXTRA_ATTEMPTS:
             log.error("job %s of task %s has stalled too often and is marked as failed", job_id, task_name)
-            await self._query(_FINISH, id=job_id, attempts=attempts, status="failed")
+            await self._query(_FINISH, id=job_id, attempts=attempts)
             return
         log.warning("job %s of task %s has stalled and is queued again", job_id, task_name)
-        try:
-            await self._query(_RETRY, id=job_id, attempts=attempts)
-        except UniqueViolation:  # a waiting job with the same queueing lock will do the work
-            await self._query(_FINISH, id=job_id, attempts=attempts, status="aborted")
+        # procrastinate marks it as failed instead if a job with the same queueing lock is waiting.
+        await self._query(_RETRY, id=job_id, attempts=attempts)

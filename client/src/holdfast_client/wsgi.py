@@ -1,7 +1,5 @@
 """WSGI middleware that connects HTTP requests to the library's transactions and reads."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The two-level cache with a real Valkey or Redis server. Each `Cache` object stands for one process."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """The examples of the library's documentation run as printed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """A function has the same effect in the library's wrappers as in its driver's own transaction block."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

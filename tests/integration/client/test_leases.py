@@ -1,7 +1,5 @@
 """Leases exclude each other, and a fenced transaction commits only under the current one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

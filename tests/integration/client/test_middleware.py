@@ -1,7 +1,5 @@
 """The middleware on real ASGI and WSGI servers, with real PostgreSQL."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import json

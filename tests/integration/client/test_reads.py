@@ -1,7 +1,5 @@
 """Reads, positions and retry hints, directly and through the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The library's use of survivable errors, through the proxy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Keyed transactions commit at most once with every driver, wherever the connection is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

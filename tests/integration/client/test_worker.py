@@ -1,7 +1,5 @@
 """The supervised worker and transactional enqueueing, with real PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator
@@ -147,7 +145,7 @@ async def test_stalled_jobs_are_retried_superseded_or_failed(queue: Queue) -> No
              ) as job (task, status, worker, attempts, lock, at)"""
     )
     async with queue.working(stalled_after=0.5):
-        await queue.until_states("succeeded", "succeeded", "failed", "succeeded", "aborted", "todo")
+        await queue.until_states("succeeded", "succeeded", "failed", "succeeded", "failed", "todo")
 
 
 @pytest.mark.extended

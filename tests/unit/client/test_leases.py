@@ -1,7 +1,5 @@
 """The renewal and the loss of a lease with a term of 30 seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

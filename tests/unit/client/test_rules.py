@@ -1,7 +1,5 @@
 """The decision table, the retry budget, positions, keys and the hash of arguments."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, make_dataclass, replace
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Alembic's online mode with short lock timeouts and retries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -54,7 +52,7 @@ def _find_context() -> MigrationContext | None:
     """Return None outside ``context.run_migrations``. Every Alembic command repeats the rest of ``env.py``."""
     try:
         return op.get_context()
-    except (AttributeError, NameError):
+    except AttributeError, NameError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The repetition of a framework's migration command, which finds the remaining work in its own version table."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

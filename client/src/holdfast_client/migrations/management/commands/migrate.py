@@ -1,7 +1,5 @@
 """Django's ``migrate`` with short lock timeouts and retries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
