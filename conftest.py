@@ -1,7 +1,5 @@
 """Plugins and fixtures for all tests."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

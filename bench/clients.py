@@ -9,8 +9,6 @@ reasons in bench/differences.toml. Any other failure is printed, and the exit st
 downloaded once, into --cache. See docs/internals/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -10,8 +10,6 @@ docs/comparison.md. The exit status is 1 if a write was lost. `throughput` measu
 through Holdfast, and prints the medians. docs/internals/benchmarks.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

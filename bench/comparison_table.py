@@ -1,7 +1,5 @@
 """The stored results of `comparison.py`, and their table in docs/comparison.md."""
 
-from __future__ import annotations
-
 import statistics
 import textwrap
 from collections.abc import Sequence

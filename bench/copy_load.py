@@ -1,7 +1,5 @@
 """Duration of COPY of narrow rows, for which the cost of each message matters most."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

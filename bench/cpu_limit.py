@@ -1,7 +1,5 @@
 """CPU limits for single processes, in temporary control groups (cgroups(7), version 1 or 2)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -8,8 +8,6 @@ also those that end during the measurement. The cluster of --baseline runs after
 launcher has created; the exit status is 1 if a ratio exceeds its target.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

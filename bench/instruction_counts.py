@@ -1,7 +1,5 @@
 """The recorded counts of `proxy_instructions.py`, and the rule that compares new ones with them."""
 
-from __future__ import annotations
-
 import json
 import platform
 import ssl

@@ -8,8 +8,6 @@ other client's longest wait, the duration, and the growth of the proxy's peak me
 differs from that of the direct connection, or if the longest turn grows with the size.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import mmap

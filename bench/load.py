@@ -1,7 +1,5 @@
 """Workloads of `proxy.py`: time-sliced pgbench runs and idle connections."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import tempfile

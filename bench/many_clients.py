@@ -10,8 +10,6 @@ responses, and the server's clock, to show when it ran. Exits with status 1 if a
 client's response.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ Every host runs all three, and an etcd member with the settings of ``holdfast in
 which finds the primary through Patroni's REST API, and forwards the TLS connection to the PgBouncer on that host.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -245,7 +243,7 @@ class PatroniStack:
                 async with self.cluster.http().get(f"https://{host.address}:{API_PORT}/{check}") as response:
                     if response.ok:
                         nodes.append(host.name)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 continue
         return nodes
 
@@ -263,7 +261,7 @@ class PatroniStack:
             for dsn in self.write_dsns * len(self._hosts):  # HAProxy takes its servers in turn
                 if await query_value(dsn, "SELECT pg_is_in_recovery()"):
                     return False
-        except (psycopg.OperationalError, TimeoutError):
+        except psycopg.OperationalError, TimeoutError:
             return False
         return True
 

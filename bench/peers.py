@@ -1,7 +1,5 @@
 """Discovery and download of the PgBouncer and HAProxy executables."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Invocation of pgbench against a benchmark cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

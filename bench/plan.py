@@ -1,7 +1,5 @@
 """Order of the measurements in `proxy.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

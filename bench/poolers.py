@@ -1,7 +1,5 @@
 """Configuration and control of the measured processes: Holdfast's proxy, PgBouncer, HAProxy and the relay."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

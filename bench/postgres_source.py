@@ -1,7 +1,5 @@
 """Download of PostgreSQL's test suites, and of the server headers that they need. Nothing is installed."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

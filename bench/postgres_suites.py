@@ -9,8 +9,6 @@ proxy, unless bench/differences.toml lists it for transaction pooling. The sourc
 required. See docs/internals/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

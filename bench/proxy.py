@@ -13,8 +13,6 @@ Prepared statements with transaction pooling need PgBouncer 1.21. Session poolin
 `relay` and `relay-uring` give a lower bound: a C program that only copies bytes, with epoll or io_uring.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -9,8 +9,6 @@ case with two numbers of transactions, so that the difference excludes its first
 Clients use TLS, and the proxy uses the server's Unix socket. See docs/internals/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

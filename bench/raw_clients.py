@@ -1,7 +1,5 @@
 """Minimal PostgreSQL clients on raw sockets, so that one process can drive thousands of connections."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """Samples and statistics of `proxy.py`: percentiles, per-round ratios, medians and ranges."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from bisect import bisect

@@ -8,8 +8,6 @@ status 1 if a drill's check fails, or if the ratio of the crash stall or of the 
 docs/internals/benchmarks.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -12,8 +12,6 @@ client's single-row INSERT with and without waiting for the standbys, and the wr
 All nodes share this machine's cores and disk, and there is no network delay.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Base class for the test suites of client libraries."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Parsing of test runner reports, and comparison of two runs of a client suite."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """The client test suites that `clients.py` can run."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

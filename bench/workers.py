@@ -8,8 +8,6 @@ The settings are those of `holdfast init`: TLS on both sides, session pooling an
 which forwards no statements, is not limited, but its CPU time is included in the figures.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Hatchling hook that adds the manual to the wheel, and the compiled proxy if there is a C compiler."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

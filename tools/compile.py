@@ -9,8 +9,6 @@ uncompiled but uses more CPU time. `holdfast --version` shows which variant is i
 compiles the same modules without counters, for `tools/fuzz.py --unguided`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

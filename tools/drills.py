@@ -1,7 +1,5 @@
 """Generate the tables of drills, of missed targets and of frameworks in the manual, and record new results."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -3,8 +3,6 @@
 tests/lint/test_formats.py compares every later version with the record; see docs/internals/formats.md.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import json

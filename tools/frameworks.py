@@ -1,7 +1,5 @@
 """The generated parts of docs/client/frameworks.md, and the stored result of the drill ``applications``."""
 
-from __future__ import annotations
-
 import json
 import textwrap
 from pathlib import Path

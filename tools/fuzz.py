@@ -16,8 +16,6 @@ the first tenth of the inputs. The failing input is saved to a file; append its 
 failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import ctypes

@@ -9,8 +9,6 @@ The hook replaces these lines in any page:
     <!-- results -->                                     the table of all drills, with links to their sections
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """Run the static checks of the repository. The exit status is 1 if any of them fails."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Generate docs/reference/ from the pydantic fields, click commands and metric tables; ``--check`` only compares."""
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import json
@@ -63,7 +61,7 @@ ENVIRONMENT = {
     "HOLDFAST_WEBHOOK_URL": "Default of `--webhook-url` for `holdfast cluster monitoring export`.",
     "HOLDFAST_ESCALATION_URL": "Default of `--escalation-url` for `holdfast cluster monitoring export`.",
     "HOLDFAST_PORTS": "Port range (`first-last`) of a new local cluster. Default: below 32000, and 6432 for writes.",
-    "HOLDFAST_PYTHON": "Python 3.11 or later with which `./holdfast` creates its environment.",
+    "HOLDFAST_PYTHON": "The Python 3.14 with which `./holdfast` creates its environment.",
     "HOLDFAST_INSTALLER": "Installer for `./holdfast`: `uv`, `venv` or `pip`. Default: the first one available.",
     "HOLDFAST_DRILL_NAMESPACE": "Internal: set by `holdfast lab drill` after it enters its network namespace.",
     "HOLDFAST_DRILL_SERVICE_MANAGER": "`systemd` or `substitute`: what starts the services on the hosts of a drill.",

@@ -1,7 +1,5 @@
 """Breadth-first search and random walks over the states of a model, shared by the model checkers in this directory."""
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections import deque

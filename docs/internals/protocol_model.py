@@ -32,8 +32,6 @@ difference. The rules verify-primary, verify-participant and verify-candidate se
 --changes, a new primary then keeps k and lists all other nodes.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from itertools import combinations

@@ -22,8 +22,6 @@ without fencing. The first invariant is then false and is not checked: both regi
 reconnect, and those of the lower term are only listed. The others still hold.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Iterator, NamedTuple

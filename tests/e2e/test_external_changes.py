@@ -1,7 +1,5 @@
 """A cluster whose servers are restarted, promoted and reconfigured without Holdfast."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

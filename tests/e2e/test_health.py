@@ -3,8 +3,6 @@
 Independent faults are injected together, because each takes several seconds to be reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

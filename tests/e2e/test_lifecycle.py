@@ -3,8 +3,6 @@
 The tests run in this order, and the last one stops the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Logical slots on a real cluster: copies, switchovers, gaps and the command."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The feature that CONTRIBUTING.md adds works, without a change in the core."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Transaction outcome lookup on a cluster that has lost transactions and reused their XIDs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

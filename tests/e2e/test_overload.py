@@ -1,7 +1,5 @@
 """An overloaded primary causes no failover, and a statement that crashes the primary causes only one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

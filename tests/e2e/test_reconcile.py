@@ -1,7 +1,5 @@
 """Reconciling lost transactions with a client's ledger, and re-applying them with the generated script."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The documented commands for a pair of local regions."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

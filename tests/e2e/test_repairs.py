@@ -1,7 +1,5 @@
 """Real servers that do not do their job are repaired, unless every node would have the fault."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A cluster whose agents, proxy and commands run a copy of the package that has no features."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A cluster of two data nodes and a witness."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

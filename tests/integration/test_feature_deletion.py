@@ -1,7 +1,5 @@
 """A feature that no other uses can be deleted with its tests and its line in ``FEATURES``."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

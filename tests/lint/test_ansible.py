@@ -1,7 +1,5 @@
 """The Ansible collection passes its linters, and its tutorial stays short."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """No module bypasses the import contracts that confine the superuser's sessions in users' databases."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """Holdfast writes to no system catalog, and creates objects in a user's database only on request."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

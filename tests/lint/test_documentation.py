@@ -1,7 +1,5 @@
 """The manual's prose is wrapped, and CONTRIBUTING.md names only paths that exist."""
 
-from __future__ import annotations
-
 import re
 
 from holdfast.core.config.settings import ProxySettings, parse_settings

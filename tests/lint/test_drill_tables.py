@@ -1,7 +1,5 @@
 """The generated tables of drills and of missed targets."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No module dumps a database without the proof that the dump describes one snapshot."""
 
-from __future__ import annotations
-
 import ast
 
 from tests.support.project_files import ROOT

@@ -1,7 +1,5 @@
 """Every code of a finding is listed, and has a remedy and a runbook that explains it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """This version can run together with the last release, and be replaced by it (docs/internals/formats.md)."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any, Literal
 

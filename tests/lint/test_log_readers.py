@@ -1,7 +1,5 @@
 """Only reviewed modules know where a server's log is. See docs/internals/untrusted-input.md."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.project_files import ROOT

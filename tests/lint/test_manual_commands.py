@@ -1,7 +1,5 @@
 """Administration pages begin with a command, and the commands and options in the manual exist."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Messages name commands and pages that exist on an installed host."""
 
-from __future__ import annotations
-
 import re
 
 from holdfast.cli.manual import read_page

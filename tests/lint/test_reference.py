@@ -1,7 +1,5 @@
 """The generated reference pages are current, and the tests that the documentation cites exist."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The table in docs/internals/scenarios.md agrees with the drills, commands, tests and benchmarks that exist."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Fields that may hold a secret cannot be printed. See docs/internals/untrusted-input.md."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

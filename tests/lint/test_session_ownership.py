@@ -1,7 +1,5 @@
 """Only a session changes its own fields, one class its server connection, and one function its phase."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The division of the settings among the reference pages."""
 
-from __future__ import annotations
-
 import re
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """The product sleeps only in the modules that define how to wait (docs/internals/waiting.md)."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

@@ -1,13 +1,11 @@
 """Style rules that ruff does not check."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.project_files import ROOT, package_files, python_files, relative, syntax_of
+from tests.support.project_files import ROOT, python_files, relative, syntax_of
 
 
 def test_only_tables_are_exempt_from_formatting() -> None:
@@ -28,14 +26,8 @@ def test_no_module_has_generic_name() -> None:
     ] == []
 
 
-def test_no_regex_group_has_possessive_quantifier() -> None:
-    """Before Python 3.11.5, such a group matches too little (CPython issue 106052). Use an atomic group instead."""
-    possessive = re.compile(r"(?<!\\)\)[*+?]\+")
-    assert [relative(path) for path in package_files() if possessive.search(path.read_text())] == []
-
-
 def test_product_does_not_use_the_file_tests_of_pathlib() -> None:
-    """Since Python 3.14, they hide I/O errors. Use `holdfast.system.file_status`."""
+    """They hide I/O errors. Use `holdfast.system.file_status`."""
     method = re.compile(r"(\.(exists|is_file|is_dir|is_symlink)\(\)|\bPath\.(exists|is_file|is_dir|is_symlink),)")
     assert [relative(path) for path in ROOT.glob("src/**/*.py") if method.search(path.read_text())] == []
 

@@ -1,7 +1,5 @@
 """Mutation tests for the contracts: each one fails on a PostgreSQL model with one injected defect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest
@@ -263,7 +261,7 @@ def _is_broken(contract: Contract, seed: int) -> bool:
     env = ModelEnvironment(seed)
     try:
         env.run(contract(env))
-    except (AssertionError, TimeoutError, PostgresError, InvariantViolation, pytest.fail.Exception):
+    except AssertionError, TimeoutError, PostgresError, InvariantViolation, pytest.fail.Exception:
         return True
     finally:
         env.end()

@@ -1,7 +1,5 @@
 """The simulated DCS."""
 
-from __future__ import annotations
-
 from holdfast_lab.sim.dcs import run_sync
 from holdfast_lab.sim.timeouts import SIMULATED_TIMEOUTS
 from holdfast_lab.sim.wiring import ComponentFactory

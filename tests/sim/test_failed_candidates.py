@@ -1,7 +1,5 @@
 """Simulated failovers in which candidates cannot start or cannot be promoted."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

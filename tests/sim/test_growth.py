@@ -1,7 +1,5 @@
 """A cluster that is created with one node. The invariants cover its writes from the first one on."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_lab.sim.campaign import run_seeds

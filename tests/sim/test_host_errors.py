@@ -1,7 +1,5 @@
 """A member whose host cannot run PostgreSQL after a reboot."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.errors import HostEnvironmentError

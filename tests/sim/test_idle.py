@@ -1,7 +1,5 @@
 """Failure detection on an idle cluster. The simulated servers report light traffic only in these tests."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Split-brain protection by the leader lease in asynchronous mode, in cases that random faults rarely produce."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

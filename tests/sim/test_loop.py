@@ -1,7 +1,5 @@
 """The simulated event loop and its processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

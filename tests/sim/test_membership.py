@@ -1,7 +1,5 @@
 """Changes of the members in the simulator."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_lab.sim.campaign import run_seeds

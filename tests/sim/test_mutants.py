@@ -1,7 +1,5 @@
 """Mutation tests of the protocol: for each disabled rule, a known seed produces a violation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A short run of the generated sessions (docs/internals/generated-sessions.md)."""
 
-from __future__ import annotations
-
 from tests.support.proxy.generated.runner import COMMON_EVENTS, run_sessions
 
 

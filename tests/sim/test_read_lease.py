@@ -1,7 +1,5 @@
 """The duration of a proxy's read lease, and its safety while that duration changes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The model of two regions in docs/internals/region_model.py: no violation, and one for each omitted rule."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

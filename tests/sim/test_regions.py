@@ -1,7 +1,5 @@
 """Changes of role between two simulated regions, under random faults."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

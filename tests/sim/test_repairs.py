@@ -1,7 +1,5 @@
 """The ladder of repairs with real agents. tests/sim/test_mutants.py has a case for each of its guards."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Determinism of the simulator, shrinking of failures, and the `sim` commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Disks that go back in time, in the protocol model and in the simulator."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

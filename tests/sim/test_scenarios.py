@@ -1,7 +1,5 @@
 """Scenario files for the sections of docs/internals/protocol.md. HOLDFAST_REWRITE=1 regenerates their traces."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

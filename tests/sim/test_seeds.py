@@ -1,7 +1,5 @@
 """Simulation of 3,000 seeds. Use `holdfast lab sim run --seeds N` for more."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

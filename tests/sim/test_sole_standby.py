@@ -1,7 +1,5 @@
 """Rebuilding of a synchronous standby that the primary cannot remove from its quorum."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_lab.sim.faults import Fault

@@ -3,8 +3,6 @@
 Random seeds cannot detect this, because no safety property is violated.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Confirmation of commits outside the primary's zone."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import replace

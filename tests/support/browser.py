@@ -1,7 +1,5 @@
 """Headless browser for report tests (the chromium package on Debian and Ubuntu)."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

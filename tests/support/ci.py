@@ -1,7 +1,5 @@
 """A pytest plugin with the options for continuous integration."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Generator
 

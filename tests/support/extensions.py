@@ -1,7 +1,5 @@
 """The recipes of docs/admin/extensions.md, and their checks on any cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Many raw loopback connections, for tests of the limits before authentication."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Discovery of the PostgreSQL installations to test with."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

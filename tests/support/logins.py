@@ -1,7 +1,5 @@
 """A company's certificate authority and directory server."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Parsing of Prometheus metrics."""
 
-from __future__ import annotations
-
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 

@@ -1,7 +1,5 @@
 """Prometheus and Alertmanager for tests (the packages prometheus and prometheus-alertmanager on Debian and Ubuntu)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -10,7 +8,7 @@ import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import pytest
@@ -20,8 +18,6 @@ from aiohttp import web
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.features.monitoring.export.operations import ExportResult, export_monitoring
 from tests.support.ports import free_port
-
-T = TypeVar("T")
 
 TIMEOUT_S = 240
 TOPOLOGY = ClusterTopology(
@@ -66,7 +62,7 @@ def run_program(name: str, *arguments: object) -> str:
     return done.stdout
 
 
-async def wait_until(read: Callable[[], Awaitable[T]], is_done: Callable[[T], object] = bool) -> T:
+async def wait_until[T](read: Callable[[], Awaitable[T]], is_done: Callable[[T], object] = bool) -> T:
     """Poll ``read``. On timeout, fail with its last result."""
     deadline = asyncio.get_running_loop().time() + TIMEOUT_S
     while not is_done(result := await read()):

@@ -5,8 +5,6 @@ test runs never collide. Each test cluster gets a separate window of the slot, b
 a process restarts and must not be reused then.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Listing of the project's files, for lint tests."""
 
-from __future__ import annotations
-
 import ast
 import fnmatch
 import gc
@@ -21,7 +19,7 @@ def project_files() -> list[Path]:
     if (ROOT / ".git").exists():
         try:
             listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return sorted(_walk())
         return sorted(path for name in listed.decode().split("\0") if name and (path := ROOT / name).is_file())
     return sorted(_walk())

@@ -1,20 +1,17 @@
 """Asynchronous tests whose sleeps and timeouts take no real time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, ParamSpec
+from typing import Any
 
 from holdfast_lab.sim.loop import SimulatedLoop
 
-P = ParamSpec("P")
 _LIMIT_S = 86_400
 
 
-def in_simulated_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_simulated_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run a test on a loop whose clock starts at 0. It cannot use sockets or threads, and must end its own tasks."""
 
     @functools.wraps(test)

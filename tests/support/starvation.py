@@ -1,7 +1,5 @@
 """Starvation of single processes, which costs the rest of the machine almost no CPU time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

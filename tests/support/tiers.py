@@ -4,8 +4,6 @@ The quick tier is the default, ``--full`` adds the other tests with servers, and
 on the command line run regardless of their tier, except for cases marked ``extended``.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

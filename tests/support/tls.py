@@ -1,7 +1,5 @@
 """Certificate files for tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from holdfast.core.config.settings import TlsSettings

@@ -5,8 +5,6 @@ block is a file, whose name is the last code span before it. Comments ``<!-- tes
 the note ``varies PATTERN`` adds a kind of value that differs between runs.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

@@ -1,7 +1,5 @@
 """Real file systems on loop devices, which the kernel releases even if the test is killed."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Checks and version numbers of ``packaging/build``."""
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pytest options for continuous integration."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The package holdfast-etcd and the playbook's check both keep the minor release of an existing member."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The build includes a license text for each part of a package, or fails."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The script behind ``./holdfast lint``, with the real checkers on a project of two modules."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The selection of test tiers."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The comparison of a page's output with that of a run."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.transcript import insert_outputs, read_steps

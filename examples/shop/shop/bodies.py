@@ -1,15 +1,11 @@
 """Validation of JSON request bodies."""
 
-from typing import TypeVar
-
 from pydantic import BaseModel, ValidationError
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-Model = TypeVar("Model", bound=BaseModel)
 
-
-async def parse_body(request: Request, model: type[Model]) -> Model:
+async def parse_body[Model: BaseModel](request: Request, model: type[Model]) -> Model:
     """Return the body as an instance of `model`, or raise HTTP 400 with the name of the first invalid field."""
     try:
         return model.model_validate_json(await request.body())

@@ -1,6 +1,6 @@
 """Stock changes that compete with checkouts: deliveries lock in a fixed order, and corrections check a version."""
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import BaseModel, Field, ValidationError
 from sqlalchemy import select, update
@@ -16,8 +16,6 @@ from shop.checkout import Cart
 from shop.context import checkout_db  # Checkouts wait for the locks taken here, so this work needs their priority.
 from shop.models import Product
 from shop.settings import enabled
-
-Body = TypeVar("Body", bound=BaseModel)
 
 
 class Correction(BaseModel):
@@ -62,7 +60,7 @@ async def read_stock(session: AsyncSession, product_id: int) -> dict[str, Any]:
     return row._asdict()
 
 
-async def _parse(request: Request, model: type[Body]) -> Body:
+async def _parse[Body: BaseModel](request: Request, model: type[Body]) -> Body:
     try:
         return model.model_validate_json(await request.body())
     except ValidationError:

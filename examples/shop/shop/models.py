@@ -50,7 +50,7 @@ class Order(Base):
     request_key: Mapped[str | None]
     total_cents: Mapped[int]
     created_at: Mapped[datetime] = mapped_column(server_default=func.now())
-    items: Mapped[list["OrderItem"]] = relationship(lazy="raise")
+    items: Mapped[list[OrderItem]] = relationship(lazy="raise")
 
 
 class OrderItem(Base):

@@ -91,7 +91,7 @@ async def decide_order(session: AsyncSession, customer: str, key: str, items: li
 async def place_or_queue(customer: str, key: str, items: list[tuple[int, int]]) -> Any:
     try:
         return await decide_order(customer, key, items, key=key, scope=customer)
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         context = current_request.get()
         assert context is not None
         order = QueuedOrder(customer=customer, key=key, items=items, fingerprint=context.fingerprint.hex())

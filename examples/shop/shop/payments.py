@@ -110,5 +110,5 @@ async def charge_during_checkout(session: AsyncSession, order: Order) -> None:
                 payment.status = "paid"
                 payment.provider = provider
                 return
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             continue

@@ -12,8 +12,6 @@ Each provider is a process with its own ledger file, so its records survive any 
 | ``GET /admin``, ``PUT /admin`` | Show the fault and the calls in flight; set ``fault`` and ``delay_s`` |
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -74,7 +72,7 @@ class Provider:
                 "order_id": str(body["order_id"]),
                 "amount_cents": int(body["amount_cents"]),
             }
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise web.HTTPBadRequest(text="send Idempotency-Key and a JSON body: order_id, amount_cents") from None
         # Like a real provider, complete the charge even if the caller has stopped waiting.
         task = asyncio.create_task(self.record(charge))

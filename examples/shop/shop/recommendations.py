@@ -36,7 +36,7 @@ async def fetch_or_omit(product_id: int) -> list[int]:
             return await fetch(product_id)
     except OpenedState:
         counters["recommendations_skipped"] += 1
-    except (aiohttp.ClientError, TimeoutError, TypeError, ValueError):
+    except aiohttp.ClientError, TimeoutError, TypeError, ValueError:
         counters["recommendations_failed"] += 1
     return []
 

@@ -24,7 +24,7 @@ def jittered_delay_s(failures: int) -> float:
 
 async def follow(
     http: aiohttp.ClientSession, url: str, after: int = 0, delay_s: Callable[[int], float] = jittered_delay_s
-) -> AsyncGenerator[dict[str, Any], None]:
+) -> AsyncGenerator[dict[str, Any]]:
     """Yield the events after the sequence number `after`, in order, and reconnect whenever the connection is lost.
 
     Raise `aiohttp.WSServerHandshakeError` if the server rejects the request as invalid.

@@ -1,7 +1,5 @@
 """``shop-bad-release``. As a program, this module is a web process with three new versions of the listing."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any, Final

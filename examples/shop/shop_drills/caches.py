@@ -1,7 +1,5 @@
 """Drills of the product cache, the page cache and the memory limits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -63,7 +61,7 @@ async def _count_valkey_keys(trial: Trial) -> int | None:
     try:
         async with asyncio.timeout(0.5), Redis.from_url(trial.shop.url("valkey")) as valkey:
             return int(await valkey.dbsize())
-    except (RedisError, TimeoutError):
+    except RedisError, TimeoutError:
         return None
 
 
@@ -134,7 +132,7 @@ async def _expire_many_keys(trial: Trial) -> None:
     # The rate at which the same keys would be loaded if their lifetimes were evenly staggered.
     normal = keys / (statistics.fmean(second) - statistics.fmean(first))
     later = [sample for sample in samples if sample[0] >= first[-1]]
-    peak = max(map(_rate, later, later[round(2 / step_s) :]), default=math.nan)
+    peak = max(map(_rate, later, later[round(2 / step_s) :], strict=False), default=math.nan)
     trial.target("peak database reads", peak / normal, "× normal", at_most=2)
     trial.note("normal database reads", normal, "/s")
     trial.note("requests answered", replies.ok_percent, "%")

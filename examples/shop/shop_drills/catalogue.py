@@ -1,7 +1,5 @@
 """The drills of the shop, as the commands ``holdfast lab drill`` and ``holdfast demo`` see them."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

@@ -1,7 +1,5 @@
 """Drills of requests that interfere with each other: duplicates, opposite lock orders, and reads after writes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """A customer who follows the retry rules of the shop's HTTP interface."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Faults and auxiliary servers that the drills of commits and leases share."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import signal

@@ -1,7 +1,5 @@
 """The incident that ``holdfast demo shop`` plays. Each phase confirms that it took effect."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

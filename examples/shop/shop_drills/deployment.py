@@ -1,7 +1,5 @@
 """The shop on loopback: a three-node cluster, two proxies, and the processes that a drill asks for."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

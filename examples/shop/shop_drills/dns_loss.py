@@ -4,8 +4,6 @@ The lookups use glibc with its default timeouts. Changing resolv.conf would need
 server's address in the resolver state of each thread instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

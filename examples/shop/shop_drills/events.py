@@ -1,7 +1,5 @@
 """Drills of order events: their order, and their delivery over WebSockets."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import contextlib

@@ -4,8 +4,6 @@ A deferred trigger makes each COMMIT wait for an advisory lock that the drill ho
 server is executing it. For every client and fault, the drill lets half of these commits complete and aborts the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Drills of background jobs and of calls to other services."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math

@@ -1,7 +1,5 @@
 """A retention run that sends itself SIGKILL before the Nth distinct line that it executes; N is the argument."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """``shop-lease-expiry``: a process writes after its leases have passed to another one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The first holder in ``shop-lease-expiry``: the steps of a settlement, with a pause before it writes."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from datetime import date

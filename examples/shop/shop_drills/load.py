@@ -1,7 +1,5 @@
 """Load generators. `generate` is open-loop: requests start on schedule, however long earlier ones take."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """``shop-long-outage``: all database servers are down for longer than the proxies hold a statement."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """The application of ``shop-idempotency``: one transaction, offered over HTTP through every supported driver."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Drills of connection pools and overload: scenarios A5, B1, B8 and B9."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

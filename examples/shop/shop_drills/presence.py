@@ -1,7 +1,5 @@
 """The drill of courier presence."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Results of the shop's drills, and the rules by which a drill passes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, get_args

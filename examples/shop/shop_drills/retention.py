@@ -1,7 +1,5 @@
 """``shop-retention``: partitions expire during writes, a long transaction, late writes and kills."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import csv

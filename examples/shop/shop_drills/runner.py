@@ -1,7 +1,5 @@
 """Execution of drills and of the demo, each on one deployment."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -4,8 +4,6 @@ A drill restarts every process for every trial. Importing the libraries takes lo
 imports them once and forks. It never reaps a child, which keeps the child's process group ID from being reused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

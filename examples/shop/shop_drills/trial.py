@@ -1,7 +1,5 @@
 """The definition of a drill, and the interface through which it runs one trial."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import math
@@ -9,7 +7,7 @@ import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.results.measurement import Kind, Measurement
@@ -17,8 +15,6 @@ from shop.models import INITIAL_STOCK, PRODUCTS
 from shop_drills.deployment import APPS, PROVIDERS, Deployment
 from shop_drills.load import Replies, Reply, generate, percentile, send
 from shop_drills.results import TRIALS, TrialResult
-
-T = TypeVar("T")
 
 _MAX_MEDIAN_DELAY_MS: Final = 50
 """A generator that cannot keep its rate falls further and further behind; a busy machine delays only some requests."""
@@ -97,7 +93,7 @@ class Trial:
         if not condition:
             raise FaultInjectionError(f"could not confirm that {expectation}")
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in the background, at most until the end of the trial."""
         self._tasks.append(task := asyncio.create_task(work))
         return task

@@ -1,7 +1,5 @@
 """The drill of the waiting room."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Drills of writes that are too frequent to store one by one: page views and courier positions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

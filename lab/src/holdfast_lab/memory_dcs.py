@@ -4,8 +4,6 @@ Several `MemoryDcs` clients share one `MemoryBackend`. Leases expire on the even
 (seconds), call `MemoryBackend.expire_leases` after advancing it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Rule tables for ``holdfast lab rules`` and the documentation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.cluster.rule_descriptions import ALL_OUTCOME_RULES

@@ -1,7 +1,5 @@
 """Timeouts and intervals of drills and local clusters."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel, ConfigDict, Field
 
 from holdfast.core.config.timeouts import CommandTimeouts

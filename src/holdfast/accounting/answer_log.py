@@ -1,7 +1,5 @@
 """Record of the transactions that lookups report as absent, after which a client may repeat them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ the token. A match yields an XID for `holdfast.accounting.rules`. Absence is con
 was read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

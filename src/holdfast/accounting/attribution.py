@@ -1,7 +1,5 @@
 """Clients whose transactions were interrupted by a server failure, according to the proxies' events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -61,7 +59,7 @@ def _parse_transaction(entry: JsonValue, source: str) -> InterruptedTransaction 
         outcome = InterruptedOutcome(str(entry["outcome"]))
         epoch = int(str(entry["epoch"]))
         at_ms = int(str(entry["at_ms"]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     return InterruptedTransaction(identity, outcome, str(entry.get("node", "?")), epoch, at_ms, source)
 

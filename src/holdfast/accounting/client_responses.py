@@ -3,12 +3,10 @@
 See docs/internals/decisions/2027-01-01-client-responses.md.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from pydantic import ValidationError
 
@@ -29,8 +27,6 @@ from holdfast.dcs.event_order import find_scope, find_subpartition
 from holdfast.dcs.interface import MAX_EVENTS
 
 _PROXY_EVIDENCE: Final = (INTERRUPTED_EVENT, "durability.weakened")
-
-_Record = TypeVar("_Record", InterruptedCommits, AbsentAnswers)
 
 
 def classify_responses(
@@ -84,7 +80,9 @@ class _EpochEvidence:
         self._is_synchronous = was_quorum_required(events, range(epoch + 1, successor + 1))
         self._has_lost_proxy = any(e.kind == "proxy.lost" and e.epoch == successor for e in later)
 
-    def _read(self, events: Sequence[Event], kind: str, record_type: type[_Record]) -> Iterator[_Record]:
+    def _read[Record: (InterruptedCommits, AbsentAnswers)](
+        self, events: Sequence[Event], kind: str, record_type: type[Record]
+    ) -> Iterator[Record]:
         for event in events:
             if event.kind == kind and event.detail.get("commit_epoch") == self._epoch:
                 try:

@@ -4,8 +4,6 @@ The primary has an earlier epoch's WAL up to the divergence point; a commit that
 visible. Within the current epoch, the result is final once the committing backend has exited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Proof, from the event log and the lost transaction reports, that no acknowledged commit was lost."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

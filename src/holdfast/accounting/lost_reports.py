@@ -1,7 +1,5 @@
 """Reading of the agents' reports on lost transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Iterable

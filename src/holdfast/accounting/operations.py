@@ -1,7 +1,5 @@
 """Client for the outcome API of the primary's agent."""
 
-from __future__ import annotations
-
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import HoldfastError

@@ -1,7 +1,5 @@
 """Queries for the status of a transaction and the next XID."""
 
-from __future__ import annotations
-
 import psycopg
 import structlog
 

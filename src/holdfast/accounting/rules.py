@@ -4,8 +4,6 @@ After a failover, the new primary reuses the XIDs that the old one assigned afte
 ``pg_xact_status`` describes a different transaction (docs/client/outcomes.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Agent service that collects the evidence for transaction outcome lookups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -243,7 +241,7 @@ class OutcomeService:
             for other in (o for o in others if o.member.node != self._node):
                 try:
                     lost_reports += await AgentClient(session, other.api_url, self._token.headers).fetch_lost_reports()
-                except (AgentUnavailableError, IncompatibleVersionError):
+                except AgentUnavailableError, IncompatibleVersionError:
                     unreachable.append(other.member.node)
         return tuple(part for report in lost_reports for part in report.split_by_timeline()), tuple(unreachable)
 

@@ -1,7 +1,5 @@
 """Scanning of a running primary's WAL for commit tokens and application tokens, using pg_waldump."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

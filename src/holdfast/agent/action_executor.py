@@ -1,7 +1,5 @@
 """Execution of the HA loop's actions. Long actions run as background jobs, one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The route through which the proxies sample the server's load and exchange their throttling reports."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Summaries and message types of the core's routes. The OpenAPI description lists any other without them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.api.inventory import (

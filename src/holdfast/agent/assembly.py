@@ -4,8 +4,6 @@ A feature's parts ``agent``, ``background`` and ``witness`` each have a function
 these objects and adds to it. The core installs its own services in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any

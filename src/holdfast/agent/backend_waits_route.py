@@ -1,7 +1,5 @@
 """The route through which proxies learn whether a cancel request would interrupt synchronous replication."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

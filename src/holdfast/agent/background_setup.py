@@ -1,7 +1,5 @@
 """Assembly of the background process, which imports its services only after it has been forked."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable
 from functools import partial

@@ -1,7 +1,5 @@
 """A request to create the cluster that, unlike a flag in a service definition, applies only once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

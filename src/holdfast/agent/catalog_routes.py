@@ -1,7 +1,5 @@
 """The routes through which proxies learn whether a database's catalog has changed."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response

@@ -1,7 +1,5 @@
 """Service that reports expiring certificates and passes new ones on to PostgreSQL."""
 
-from __future__ import annotations
-
 import structlog
 
 from holdfast.agent.findings import HealthFindings

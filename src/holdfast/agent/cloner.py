@@ -1,7 +1,5 @@
 """The checks before a clone, and the copy that is made beside a running server (`holdfast.ha.cloning`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Service that applies the cluster-wide PostgreSQL configuration, and keeps a copy of it in the state directory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Execution of the actions that agents and witnesses share: cluster state changes and peer polls."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Publication of crash evidence, from which the proxies decide which statement to quarantine."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """An agent's copy of the cluster's DCS keys, kept current by one watch."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -4,8 +4,6 @@ If both failed together, the failover would wait for etcd's election, and then f
 because a new leader restarts all leases. Safety does not depend on the placement.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import structlog

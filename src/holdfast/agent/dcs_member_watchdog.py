@@ -1,7 +1,5 @@
 """Service that restarts this host's etcd member if it hangs while the others work. etcd has no watchdog of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `holdfast.postgres.server.Server` documents the methods of the server protocols.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager

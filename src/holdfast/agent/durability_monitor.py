@@ -1,7 +1,5 @@
 """Service that reports weakened durability in ``holdfast status`` and in the event log."""
 
-from __future__ import annotations
-
 import itertools
 
 import structlog

@@ -1,7 +1,5 @@
 """The calls from the HA loop and the core's request handlers to the services of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path

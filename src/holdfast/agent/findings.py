@@ -1,7 +1,5 @@
 """The current health findings of one agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from holdfast.core.model.findings import Finding, limit_findings

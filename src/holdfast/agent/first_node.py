@@ -1,7 +1,5 @@
 """The preparation of a node whose data directory a command has created, so that its agent starts a new cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -10,8 +10,6 @@ These invariants hold:
 - A state for which there is no rule fences the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

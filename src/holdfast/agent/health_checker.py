@@ -1,7 +1,5 @@
 """The service that runs the health checks of an agent or a witness, independently of the HA loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -3,8 +3,6 @@
 The measurements and the HA loop never wait for each other. An operation that hangs shows as a growing pending time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

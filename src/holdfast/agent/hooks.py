@@ -1,7 +1,5 @@
 """Notification of role changes by a command and webhooks, which run sequentially in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

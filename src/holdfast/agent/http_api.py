@@ -1,7 +1,5 @@
 """The agent's HTTP API, used by peers, proxies, operators and load balancers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

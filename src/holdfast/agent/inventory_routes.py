@@ -1,7 +1,5 @@
 """The routes through which commands read the inventory, and check a new node's host against it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Test logins to the local server. Established sessions outlive many faults that stop new ones."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Final
@@ -112,7 +110,7 @@ class LoginMonitor:
             losses = list(await self._features.list_unlogged_files(UnloggedCheck()))
             for name in candidates:
                 losses += await self._features.list_slots_not_ready(name)
-        except (HoldfastError, OSError):
+        except HoldfastError, OSError:
             return False
         return not losses
 

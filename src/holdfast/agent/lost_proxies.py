@@ -3,8 +3,6 @@
 docs/internals/decisions/2027-01-01-lost-proxies.md gives the reasons.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Service that runs the periodic repairs of `holdfast.postgres.maintenance` and reports on them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The primary's or the relay's handling of requests to add, remove or reinitialize a node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The core's services and routes in the process of a node's HA loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

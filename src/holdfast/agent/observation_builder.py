@@ -1,7 +1,5 @@
 """Construction of an `Observation` from one poll and the history of earlier polls."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Operator requests that an agent executes: switchover, policy changes, failover approval, ramp and quarantine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

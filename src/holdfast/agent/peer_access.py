@@ -1,7 +1,5 @@
 """Service that admits the other nodes, the witnesses and the other region to PostgreSQL, in any subnet."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Evidence for failure detection: the peers' reports, and SQL probes of the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -118,7 +116,7 @@ class PeerMonitor:
             peer = await self._fetch_state(name, previous, api_url)
         except ConnectionRefusedError:
             peer = replace(previous, refused_ms=monotonic_ms())
-        except (OSError, TimeoutError, StoredStateError):
+        except OSError, TimeoutError, StoredStateError:
             pass
         finally:  # any error counts as a failed poll
             is_host_silent = not peer.last_poll_succeeded and self.states.get(name, peer).is_host_silent
@@ -235,7 +233,7 @@ class PrimaryProbe:
                     self.result = replace(self.result, unwritable_reason=reason, unwritable_since_ms=since_ms)
         except ConnectionRefusedError:
             self.result = replace(self.result, refused_ms=monotonic_ms())
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             pass
         on_update()
 
@@ -248,7 +246,7 @@ class PrimaryProbe:
                     self.result = replace(
                         self.result, persistent_responded_ms=now_ms, persistent_latency_ms=now_ms - started_ms
                     )
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             return
 
     async def close(self) -> None:

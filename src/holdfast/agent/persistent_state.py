@@ -5,8 +5,6 @@ standby could confirm commits of the former primary that the new one lacks. A no
 new incarnation, on which no earlier commit relies.
 """
 
-from __future__ import annotations
-
 import secrets
 import uuid
 from abc import ABC, abstractmethod

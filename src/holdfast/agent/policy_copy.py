@@ -4,8 +4,6 @@ With the default policy instead, the cluster could expire backups early or promo
 The copy also reveals a DCS that was restored with an earlier policy.
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

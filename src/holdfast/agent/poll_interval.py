@@ -1,7 +1,5 @@
 """The choice between the HA loop's normal and short interval."""
 
-from __future__ import annotations
-
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import find_final_position

@@ -1,7 +1,5 @@
 """Events for changes in this observer's assessment of the primary, with the evidence."""
 
-from __future__ import annotations
-
 import math
 
 from pydantic import JsonValue

@@ -1,7 +1,5 @@
 """Memory limit for quarantined queries, which keeps a query that exhausted one server from crashing the next."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

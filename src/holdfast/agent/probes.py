@@ -1,7 +1,5 @@
 """Network clients for failure detection: HTTP to other agents, and SQL to the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -195,7 +193,7 @@ class HttpPeerClient:
             async with self._get_session().post(url, json=body, timeout=timeout) as response:
                 self._update_clock(response.headers.get(CLOCK_HEADER))
                 return response.status == 200
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return False
 
     async def announce(self, api_url: str, announcement: MemberAnnouncement) -> None:

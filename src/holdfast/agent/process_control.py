@@ -1,7 +1,5 @@
 """Reload, shutdown and restart of the process of an agent or a witness (docs/admin/configuration.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Service that records which hosts should run a proxy, so that one that has stopped is known to be missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

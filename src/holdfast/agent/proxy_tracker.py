@@ -1,7 +1,5 @@
 """Recognition of the proxies that fail together with a primary, for incident reports."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from holdfast.core.model.topology import ProxyRecord

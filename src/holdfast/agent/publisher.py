@@ -1,7 +1,5 @@
 """Publication of the node's record under a DCS lease, and of its address, which is permanent."""
 
-from __future__ import annotations
-
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys

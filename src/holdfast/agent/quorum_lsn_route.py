@@ -3,8 +3,6 @@
 It is a WebSocket, because a busy proxy asks hundreds of times per second and an HTTP request costs more than the query.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 

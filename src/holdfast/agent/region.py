@@ -1,7 +1,5 @@
 """An agent's exchange with the agents of the other region (docs/internals/regions.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The rehearsals of an agent or a witness."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -122,7 +120,7 @@ class LocalServerRehearsals:
                 session.get(build_api_url(api_url, PROFILE_PATH), headers=headers, raise_for_status=True) as response,
             ):
                 primary = ServerProfile.from_json(await response.read())
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return  # the rehearsal of that agent reports the path
         own = await self.inspector.read_profile(headers["Authorization"].encode())
         if own.config_version != primary.config_version:

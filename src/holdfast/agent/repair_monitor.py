@@ -1,7 +1,5 @@
 """The agent's side of `holdfast.ha.repair_ladder`: its evidence, its events and its alarm."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

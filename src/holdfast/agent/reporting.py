@@ -1,7 +1,5 @@
 """Construction of the node's DCS record and of its HTTP status report."""
 
-from __future__ import annotations
-
 from holdfast import __version__
 from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache

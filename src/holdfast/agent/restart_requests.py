@@ -1,7 +1,5 @@
 """The route by which an operator has the agent restart its server."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web

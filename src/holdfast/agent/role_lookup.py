@@ -1,7 +1,5 @@
 """The routes through which proxies read roles and HBA rules, and have certificates and MD5 responses checked."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import math

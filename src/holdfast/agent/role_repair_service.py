@@ -1,7 +1,5 @@
 """Service that restores Holdfast's database roles after they were changed outside Holdfast."""
 
-from __future__ import annotations
-
 import structlog
 
 from holdfast.agent.ha_loop import Agent

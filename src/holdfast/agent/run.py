@@ -1,7 +1,5 @@
 """Assembly of an agent or a witness, which then runs until it is stopped or restarted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The access of sidecar proxies to the agent and to etcd. See docs/internals/decisions/2027-01-05-sidecars.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import aclosing, suppress
 from functools import partial

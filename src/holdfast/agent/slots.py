@@ -1,7 +1,5 @@
 """Replication slots, which retain WAL for each other node and limit that node to one connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

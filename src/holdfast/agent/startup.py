@@ -1,7 +1,5 @@
 """The checks of a node's directories before its agent starts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

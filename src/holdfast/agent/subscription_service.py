@@ -3,8 +3,6 @@
 A publisher never sends a confirmed transaction again. See docs/internals/decisions/2026-12-28-subscriptions.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import structlog

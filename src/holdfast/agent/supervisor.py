@@ -4,8 +4,6 @@ It is a program of its own, so that it keeps only the standard library in memory
 the server's startup log and log directory, and the agent's command. An init process must reap orphans.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

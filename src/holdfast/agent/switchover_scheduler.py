@@ -1,7 +1,5 @@
 """Scheduled switchovers, which the primary's agent starts when they are due."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

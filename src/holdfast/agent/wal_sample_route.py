@@ -3,8 +3,6 @@
 It is a WebSocket, because a busy proxy asks up to a hundred times per second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

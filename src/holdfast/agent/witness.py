@@ -1,7 +1,5 @@
 """The witness: a voter without PostgreSQL that takes part in failure detection and coordinates failovers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The agent never imports this module. The first line of standard input is a `Work
 command's requests. At the end of the input, the running call is cancelled and the process exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The HTTP route that starts a worker process for a command, and relays bytes between the two."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Service that publishes a voter's configured zone and reports commits that do not leave the primary's zone."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.agent.findings import HealthFindings

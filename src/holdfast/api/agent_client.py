@@ -1,7 +1,5 @@
 """Typed client for the HTTP API of one agent. Every request of a command to an agent or a proxy is sent here."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -10,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from pydantic import TypeAdapter
 
@@ -42,8 +40,6 @@ COMMAND_RETRY_TIMEOUT_S = 60.0
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
 
-
-T = TypeVar("T")
 
 WORKER_PATH: Final = "/worker"
 READ_ONLY_WORKER_PATH: Final = "/worker/read-only"
@@ -196,7 +192,7 @@ class AgentClient:
             return OutcomeResult.from_json(body)
         try:
             message = str(json.loads(body)["message"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             message = body.decode(errors="replace").strip()
         raise (ConfigurationError if status == HTTPStatus.BAD_REQUEST else HoldfastError)(message)
 
@@ -213,11 +209,11 @@ class AgentClient:
             return AgentReply(status, False, str(payload))
         return AgentReply(status, bool(payload.get("ok")), str(payload.get("message")))
 
-    async def get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
+    async def get[T](self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
         """Return the parsed response of a route whose type is defined in a higher layer."""
         return await self._get(path, parse, timeout_ms)
 
-    async def call(
+    async def call[T](
         self,
         method: str,
         path: str,
@@ -241,7 +237,7 @@ class AgentClient:
         except (ValueError, KeyError, StoredStateError) as error:
             raise AgentUnavailableError(f"invalid response to {path}: {error}") from error
 
-    async def _get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None, **options: Any) -> T:
+    async def _get[T](self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None, **options: Any) -> T:
         status, body = await self._request("GET", path, timeout_ms, **options)
         self._check_status(path, status)
         try:
@@ -291,7 +287,7 @@ class AgentClient:
             raise AgentUnavailableError(f"{path} returned HTTP status {status}")
 
 
-async def retry_on_timeout(request: Callable[[], Awaitable[T]]) -> T:
+async def retry_on_timeout[T](request: Callable[[], Awaitable[T]]) -> T:
     """Return the result of an idempotent request. Raises `AgentTimeoutError` only after `COMMAND_RETRY_TIMEOUT_S`."""
     deadline_s = time.monotonic() + COMMAND_RETRY_TIMEOUT_S
     while True:

@@ -1,7 +1,5 @@
 """Client for a running cluster: its DCS, agents and proxies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -204,7 +202,7 @@ class ClusterClient:
         try:
             async with Wait(CLIENT_PORT_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(address.hostname, address.port or address.scheme)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return False
         writer.transport.abort()
         return True

@@ -4,8 +4,6 @@ All are idempotent and raise `DcsUnavailableError`. ``source`` is the cluster wi
 rollback.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

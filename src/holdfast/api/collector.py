@@ -5,8 +5,6 @@ holds the `ClientSettings`. Each further line is ``KEY TOPOLOGY``, and is answer
 ``KEY error MESSAGE``. All values are JSON. The program exits at the end of its input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

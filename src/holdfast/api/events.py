@@ -1,7 +1,5 @@
 """Reading the event log, from the DCS or, during a DCS outage, from the agents."""
 
-from __future__ import annotations
-
 import asyncio
 
 from holdfast.api.agent_client import AgentUnavailableError

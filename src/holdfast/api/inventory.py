@@ -1,7 +1,5 @@
 """Requests for the inventory of a node's server. They raise `HoldfastError`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass

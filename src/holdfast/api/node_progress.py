@@ -1,7 +1,5 @@
 """The timeout of a command that waits for nodes to start, stop or replay WAL."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 
 from holdfast.api.client import ClusterClient

@@ -1,7 +1,5 @@
 """Generation of an OpenAPI 3.1 description from the routes that an `HttpServer` serves."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

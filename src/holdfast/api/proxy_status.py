@@ -1,7 +1,5 @@
 """Queries on the HTTP API of every proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing
@@ -79,5 +77,5 @@ async def _answers_clients(address: str) -> bool:
             with closing(writer):
                 writer.write(GSS_REQUEST)
                 return await reader.read(1) == b"N"
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False

@@ -1,7 +1,5 @@
 """Reading the list of quarantined queries from the DCS."""
 
-from __future__ import annotations
-
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.quarantine import QuarantinedQuery

@@ -1,7 +1,5 @@
 """Operator requests to the agents, and audit events that identify the operator."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import socket
@@ -38,7 +36,7 @@ def _get_login_user() -> str | None:
     """Return the user who logged in before any ``su`` or ``sudo``, if the kernel recorded one."""
     try:
         return pwd.getpwuid(int(Path("/proc/self/loginuid").read_text())).pw_name
-    except (OSError, ValueError, KeyError, OverflowError):
+    except OSError, ValueError, KeyError, OverflowError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The types that an agent's services use: their view of the agent, and their HTTP routes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -9,15 +9,13 @@ The worker answers each with ``{"result": ...}`` or ``{"error": ...}``. Values a
 type annotations. `holdfast.agent.worker` collects the classes and methods that can be used.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 from pydantic import TypeAdapter
 
@@ -25,7 +23,6 @@ from holdfast.api.agent_client import READ_ONLY_WORKER_PATH, WORKER_PATH, AgentU
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import HoldfastError
 
-T = TypeVar("T")
 MethodTable = dict[Any, tuple[Callable[..., Any], ...]]
 """Methods by their class."""
 
@@ -74,7 +71,7 @@ class Worker:
         self._channel = channel
         self._current: _RemoteObject | None = None
 
-    async def open(self, cls: type[T], target: str, *arguments: str) -> T:
+    async def open[T](self, cls: type[T], target: str, *arguments: str) -> T:
         """Open an object of ``cls`` in the worker, and return a stand-in that forwards calls to its methods.
 
         ``target`` is a database or a capture. The object that was opened before is closed.

@@ -4,8 +4,6 @@ Exit status: 0 success; 1 failed drill, unhealthy cluster or refused request; 2 
 internal error; 130 Ctrl-C; 143 SIGTERM.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator, Mapping
 from typing import Any

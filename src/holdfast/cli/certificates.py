@@ -1,7 +1,5 @@
 """``holdfast cluster certificates``: the private certificate authority."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

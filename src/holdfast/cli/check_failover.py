@@ -1,7 +1,5 @@
 """``holdfast check failover``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

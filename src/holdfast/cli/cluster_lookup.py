@@ -1,11 +1,9 @@
 """Resolution of ``--config`` and ``--dir`` to a cluster client."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -20,7 +18,6 @@ if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import ClientSettings, NodeSettings, WitnessSettings
 
-T = TypeVar("T")
 
 PRIMARY_REGION_COMMANDS = frozenset(
     {
@@ -49,7 +46,7 @@ PRIMARY_REGION_COMMANDS = frozenset(
 """The commands that a standby or fenced region refuses before they begin. Agents refuse requests themselves."""
 
 
-def run_with_cluster(
+def run_with_cluster[T](
     operation: Callable[[ClusterClient], Awaitable[T]], *, discover: bool = True, is_view: bool = False
 ) -> T:
     """Discover the cluster that the command's `cluster_options` select, and run ``operation`` with a client for it.
@@ -155,7 +152,7 @@ def _select_source() -> tuple[str, Path]:
         return "--dir", DEFAULT_DIRECTORY
     try:
         DEFAULT_CONFIG.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         problem = f"{DEFAULT_CONFIG} does not exist"
         hint = f"Name a configuration file with --config or {CONFIG_ENV_VAR}"
         if has_local_clusters():

@@ -1,7 +1,5 @@
 """``holdfast config``."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Commands that run the daemons: ``agent``, ``witness`` and ``proxy``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -9,7 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
@@ -31,7 +29,6 @@ if TYPE_CHECKING:
     from holdfast.core.config.settings import NodeSettings, ProxySettings, WitnessSettings
     from holdfast.dcs.interface import Dcs
 
-    SettingsT = TypeVar("SettingsT", bound=BaseModel)
 
 config_option = click.option(
     "--config", "config", required=True, type=click.Path(path_type=Path), help="Configuration file (TOML)."
@@ -57,7 +54,7 @@ _requires_option = click.option(
 )
 
 
-def load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
+def load_settings[SettingsT: BaseModel](path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.core.config.settings import parse_settings
 
     refuse_root(path)  # the settings name programs and files

@@ -1,7 +1,5 @@
 """``holdfast cluster dcs``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

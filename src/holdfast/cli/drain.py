@@ -1,7 +1,5 @@
 """The options of the commands that drain a server."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """``holdfast incident events``."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Error messages, exit statuses and signal handling for commands."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -10,7 +8,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -26,8 +24,6 @@ EXIT_TERMINATED = 143
 
 _DAEMON_COMMANDS = {"run", "supervise"}
 
-T = TypeVar("T")
-
 
 class TerminatedError(Exception):
     """The command was canceled by SIGTERM and has cleaned up."""
@@ -38,7 +34,7 @@ def report_errors(ctx: click.Context) -> Iterator[None]:
     """Convert an exception into an error message and an exit status."""
     try:
         yield
-    except (click.ClickException, click.exceptions.Exit, click.Abort):
+    except click.ClickException, click.exceptions.Exit, click.Abort:
         raise
     except KeyboardInterrupt as interrupt:
         echo(": ".join(["interrupted", *getattr(interrupt, "__notes__", ())]), err=True)
@@ -76,7 +72,7 @@ def _save_traceback() -> str:
     return file.name
 
 
-def run_async(
+def run_async[T](
     coroutine: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] = ResolvingLoop
 ) -> T:
     """Run a coroutine. Ctrl-C or SIGTERM cancels it, and then raises `KeyboardInterrupt` or `TerminatedError`."""

@@ -1,7 +1,5 @@
 """The entry points through which the distribution pg-holdfast-lab extends the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import TYPE_CHECKING

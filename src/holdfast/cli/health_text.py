@@ -1,7 +1,5 @@
 """The summary of the findings that ``holdfast status`` and ``holdfast check`` share."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Cheaper imports for the commands that operators run on a saturated host, where imports take most of the time."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

@@ -3,8 +3,6 @@
 Nothing is shortened, and neither a word nor a backquoted command is divided, so that it still works when copied.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys
@@ -23,7 +21,7 @@ def get_width(*, err: bool = False) -> int:
         return int(columns)
     try:
         return os.get_terminal_size((sys.stderr if err else sys.stdout).fileno()).columns or UNLIMITED
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return UNLIMITED
 
 

@@ -1,7 +1,5 @@
 """The interface through which commands create and control clusters in a directory on this machine."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING

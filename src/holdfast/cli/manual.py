@@ -1,7 +1,5 @@
 """``holdfast manual``."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``holdfast node``."""
 
-from __future__ import annotations
-
 import click
 
 from holdfast.cli.node_membership import MEMBERSHIP_COMMANDS

@@ -1,7 +1,5 @@
 """``holdfast node add``, ``remove`` and ``reinit``."""
 
-from __future__ import annotations
-
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster

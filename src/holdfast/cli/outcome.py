@@ -1,7 +1,5 @@
 """``holdfast incident outcome``."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import TYPE_CHECKING
@@ -88,8 +86,11 @@ _PRESENCE_MESSAGES = {
 
 def _print_answer(answer: OutcomeResult) -> None:
     epoch_text = "" if answer.epoch is None else f" of epoch {answer.epoch}"
-    subject = () if answer.token is None else (f"token {answer.token}",)
-    subject = subject if answer.xid is None else (*subject, f"transaction {answer.xid}")
+    subject = []
+    if answer.token is not None:
+        subject.append(f"token {answer.token}")
+    if answer.xid is not None:
+        subject.append(f"transaction {answer.xid}")
     echo(f"{', '.join(subject)}{epoch_text}: {answer.outcome.value}")
     echo(f"  {_PRESENCE_MESSAGES[answer.is_present]}")
     echo(f"  rule {answer.rule}: {answer.reason}")

@@ -1,7 +1,5 @@
 """Common options and output helpers for commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -10,7 +8,7 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -27,7 +25,6 @@ DEFAULT_DIRECTORY = Path("holdfast-data")
 DEFAULT_CONFIG = Path("/etc/holdfast/holdfast.toml")
 CONFIG_ENV_VAR = "HOLDFAST_CONFIG"
 
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 _CLUSTER_OPTION_KEY = "holdfast.cluster_option"
 
@@ -47,12 +44,12 @@ def get_cluster_option() -> tuple[str, Path] | None:
     return None if ctx is None else ctx.meta.get(_CLUSTER_OPTION_KEY)
 
 
-def local_option(*names: str, **attributes: Any) -> Callable[[CommandT], CommandT]:
+def local_option[CommandT: Callable[..., Any]](*names: str, **attributes: Any) -> Callable[[CommandT], CommandT]:
     """Add an option that exists only with local clusters. Its parameter needs a default."""
     return click.option(*names, **attributes) if has_local_clusters() else lambda command: command
 
 
-def cluster_options(command: CommandT) -> CommandT:
+def cluster_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Add the options that select a cluster. `run_with_cluster` reads them, so the command receives no argument."""
     common: dict[str, Any] = {"expose_value": False, "callback": remember_cluster_option}
     config_help = f"Configuration file of the commands or of an agent.  [default: ${CONFIG_ENV_VAR}, {DEFAULT_CONFIG}]"

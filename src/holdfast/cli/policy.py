@@ -1,7 +1,5 @@
 """``holdfast config policy``, ``pause``, ``resume`` and ``approve``."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

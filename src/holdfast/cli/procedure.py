@@ -1,7 +1,5 @@
 """``holdfast cluster procedure``, and the output that the commands of all procedures share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING

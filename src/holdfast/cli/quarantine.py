@@ -1,7 +1,5 @@
 """``holdfast traffic quarantine``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import datetime

@@ -1,7 +1,5 @@
 """``holdfast traffic ramp``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """``holdfast restart`` and ``holdfast node restart``."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING

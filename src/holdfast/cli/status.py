@@ -1,7 +1,5 @@
 """``holdfast status``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from datetime import datetime

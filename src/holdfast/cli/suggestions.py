@@ -1,7 +1,5 @@
 """Suggestions for a command that does not exist. They are only printed, never run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from difflib import get_close_matches
 

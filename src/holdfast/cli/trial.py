@@ -1,7 +1,5 @@
 """The part ``trial``, through which a feature tests a change of the configuration or a restart before it is made."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -1,7 +1,5 @@
 """``holdfast version``."""
 
-from __future__ import annotations
-
 import json
 import platform
 from importlib.machinery import EXTENSION_SUFFIXES

@@ -1,7 +1,5 @@
 """Reading and changing the cluster-wide PostgreSQL configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Observation of a cluster's declared components, and removal of a proxy from them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -3,8 +3,6 @@
 Each step is derived from the current members, so an interrupted command can be run again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Rebuilding the cluster state in the DCS from the agents' reports (docs/runbooks/dcs-loss.md)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 

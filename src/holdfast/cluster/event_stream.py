@@ -1,7 +1,5 @@
 """Streaming of new events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
@@ -21,7 +19,7 @@ async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
     """Yield the existing events, then each batch of new ones, indefinitely. Unparsable entries are skipped."""
     keys = DcsKeys(cluster.name)
     seen = set[str]()
-    changes = cast("AsyncGenerator[WatchEvent, None]", cluster.dcs().watch(keys.events))
+    changes = cast("AsyncGenerator[WatchEvent]", cluster.dcs().watch(keys.events))
     async with contextlib.aclosing(changes):
         async for change in changes:
             records: tuple[interface.DcsEntry, ...] = ()

@@ -1,7 +1,5 @@
 """Failovers that the operator requests (docs/runbooks/majority-loss.md). All functions raise `HoldfastError`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Prediction of a failover from the cluster's current state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.api.client import ClusterClient

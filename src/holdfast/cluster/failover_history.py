@@ -1,7 +1,5 @@
 """Reconstruction of failovers and switchovers from the event log, and the text of each kind of event."""
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import insort

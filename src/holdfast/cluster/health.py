@@ -1,7 +1,5 @@
 """The findings that decide the exit status of ``holdfast status``, and the story that it begins with."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

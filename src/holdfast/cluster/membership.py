@@ -1,7 +1,5 @@
 """Adding, removing and reinitializing nodes (docs/admin/membership.md). The agents do the work; commands only wait."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable
@@ -256,7 +254,7 @@ class _NodeWatcher:
             if self._node not in self._cluster.topology.addresses:
                 await self._cluster.discover()
             report = await self._cluster.agent_client(self._node).fetch_report(Timeouts().probe_timeout_ms)
-        except (AgentUnavailableError, DcsUnavailableError):
+        except AgentUnavailableError, DcsUnavailableError:
             self.show(f"waiting for the agent of {self._node}")
             return None
         self._first_report = self._first_report or report

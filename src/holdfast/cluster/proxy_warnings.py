@@ -1,7 +1,5 @@
 """Findings about the restrictions that a proxy applies and the resources it lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

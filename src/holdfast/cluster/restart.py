@@ -1,7 +1,5 @@
 """Planned restarts of PostgreSQL and of the agents: of one node, and of all nodes in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Cluster status: the data behind ``holdfast status``, its JSON output and its exit status."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The story with which ``holdfast status`` and the console begin."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Immediate, scheduled and dry-run switchovers. A refused or failed request raises `HoldfastError`."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

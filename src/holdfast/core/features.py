@@ -4,8 +4,6 @@ A feature is a package in ``holdfast/features`` whose name is listed in ``FEATUR
 the names in `Part`. A process imports only the parts that it needs, and a feature has only those that it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from importlib import import_module

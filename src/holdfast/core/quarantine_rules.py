@@ -1,7 +1,5 @@
 """State changes of a quarantine record. Times are Unix time in milliseconds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

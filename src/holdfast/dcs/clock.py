@@ -1,7 +1,5 @@
 """The hybrid logical clock of a process, which timestamps its events."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Implementation of `Dcs` on etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets
@@ -178,7 +176,7 @@ class EtcdDcs:
 
     async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
         self._gateway.follow_members()
-        changes = cast("AsyncGenerator[WatchEvent, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
+        changes = cast("AsyncGenerator[WatchEvent]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
         proxy_prefixes = (*self._keys.list_proxy_prefixes(), self._keys.sidecars)
         async with contextlib.aclosing(changes):
             async for change in changes:

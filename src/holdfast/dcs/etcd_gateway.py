@@ -5,8 +5,6 @@ A stream is one HTTP/1.1 request whose body stays open, for a watch's progress r
 without a leader reject requests and end its streams, instead of staying silent in a minority partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -299,7 +297,7 @@ class EtcdGateway:
                 continue
             try:
                 members = await self.list_members()
-            except (HoldfastError, EtcdRejectedError):
+            except HoldfastError, EtcdRejectedError:
                 self._quiet_intervals = 0
                 continue  # the watch reports it
             # Former members are dropped, because after a forced failover they can form a second etcd cluster.

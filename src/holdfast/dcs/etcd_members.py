@@ -1,7 +1,5 @@
 """Changes of etcd's members (etcd manual, "Runtime reconfiguration") and of the sidecars' users."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing, suppress
 

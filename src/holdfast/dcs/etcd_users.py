@@ -1,7 +1,5 @@
 """The etcd users that ``dcs.enable_auth`` creates (etcd manual, "Role-based access control")."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
 from collections.abc import Iterable, Mapping

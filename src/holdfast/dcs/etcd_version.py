@@ -1,7 +1,5 @@
 """Supported etcd versions."""
 
-from __future__ import annotations
-
 import re
 
 EtcdVersion = tuple[int, int, int]

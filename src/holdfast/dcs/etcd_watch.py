@@ -1,7 +1,5 @@
 """An etcd watch that resumes after endpoint failures and detects lost history."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator

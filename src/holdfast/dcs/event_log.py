@@ -1,7 +1,5 @@
 """Buffered writer that appends a process's events to the DCS in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable

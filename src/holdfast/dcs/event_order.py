@@ -1,7 +1,5 @@
 """Placement and numbering of events, and clock handling, shared by the `Dcs` implementations."""
 
-from __future__ import annotations
-
 import re
 
 import structlog

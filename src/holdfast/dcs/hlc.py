@@ -3,8 +3,6 @@
 See Kulkarni et al., "Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases" (OPODIS 2014).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from holdfast.core.model.event import Event, HlcTimestamp

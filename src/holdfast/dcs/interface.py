@@ -1,7 +1,5 @@
 """Interface of the DCS. Both implementations pass the same contract tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Protocol

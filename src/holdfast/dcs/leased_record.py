@@ -1,7 +1,5 @@
 """A DCS record that expires when its process stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

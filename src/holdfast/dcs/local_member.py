@@ -4,8 +4,6 @@ etcd can join a cluster only with an empty data directory and the exact list of 
 host's files are written. The service therefore asks the other members before each start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The DCS records of the hosts that should run a proxy. All functions raise `DcsUnavailableError`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from holdfast.core.model.components import ProxyHost

@@ -1,7 +1,5 @@
 """Actions that the rules request. The agent executes them in order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Selection of the node to promote among the participants of an election (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

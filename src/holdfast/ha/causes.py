@@ -1,7 +1,5 @@
 """Grouping of findings by their cause. A finding stays on its own unless the observations tie it to another."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

@@ -3,8 +3,6 @@
 The state table stops the server only once the copy is complete. A copy is used only in the epoch in which it was made.
 """
 
-from __future__ import annotations
-
 from holdfast.core.model.cluster_state import ClusterState, NodeOperation
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.repair import CloneResources

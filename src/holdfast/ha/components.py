@@ -1,7 +1,5 @@
 """Comparison of the components that a cluster should have with those that work."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The choice of the hosts that run an etcd member (docs/admin/membership.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from holdfast.core.config.policy import Policy

@@ -4,8 +4,6 @@ The new state names the node with the newest WAL as an asynchronous primary. The
 with all of its WAL, so the former quorum need not be known. In a standby region, that node becomes the relay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 

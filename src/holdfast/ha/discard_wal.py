@@ -1,7 +1,5 @@
 """Conditions for discarding a standby's WAL while an election could still need it (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 from holdfast.core.model.cluster_state import ClusterState, Member
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus

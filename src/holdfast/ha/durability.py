@@ -1,7 +1,5 @@
 """Quorum size, and the leader lease under asynchronous replication (docs/concepts/durability.md)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.config.policy import Durability, Policy

@@ -9,8 +9,6 @@ Several voters decide at once, and a compare-and-swap of the cluster state admit
 - The previous quorum remains in force until the candidate has passed its barrier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Explanations of why no node can be promoted safely, with hints for the operator."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 

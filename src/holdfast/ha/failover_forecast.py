@@ -1,7 +1,5 @@
 """Prediction of what would happen if a node failed now, using the rules of a real failover."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any

@@ -3,8 +3,6 @@
 The first matching rule decides. Neither overload with progress nor stalled replication causes a failover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 No failover decision depends on this module. docs/internals/health-checks.md describes the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations

@@ -3,8 +3,6 @@
 That host has its own etcd, needs no standby and polls no other member, so the others have to tell it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion

@@ -4,8 +4,6 @@ The checks measure progress rather than amounts, so that a busy cluster raises n
 operator, can refuse a switchover and are evidence for repairs; no election depends on them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """An observer's evidence about the primary, and its description for operators."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.config.thresholds import Thresholds

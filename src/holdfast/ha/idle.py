@@ -3,8 +3,6 @@
 Safety does not depend on it: it only lengthens the intervals of checks. Anything unknown means "not idle".
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.core.model.cluster_state import EpochPhase

@@ -4,8 +4,6 @@ No node is isolated during an election, and replication stays allowed while the 
 failover can use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, auto

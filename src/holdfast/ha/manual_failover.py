@@ -1,7 +1,5 @@
 """Decisions of ``holdfast failover`` (docs/runbooks/majority-loss.md). A refusal raises `HoldfastError`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise

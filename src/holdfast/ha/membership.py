@@ -1,7 +1,5 @@
 """Rules for adding, removing and reinitializing a node (docs/internals/protocol.md, "Changing the members")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The complete input of a decision. Times are monotonic milliseconds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

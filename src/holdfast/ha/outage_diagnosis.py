@@ -1,7 +1,5 @@
 """Diagnosis of a cluster that accepts no writes, for ``holdfast status``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from holdfast.core.model.cluster_state import EpochPhase, Member

@@ -1,7 +1,5 @@
 """Validation of a policy against the nodes of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from holdfast.core.config.policy import Durability, Policy

@@ -5,8 +5,6 @@ Every step therefore keeps this invariant: each acknowledged commit is on enough
 DCS. A stronger quorum reaches the DCS last, once its standbys have the earlier WAL; a weaker one reaches it first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Read leases, which keep proxies from returning results of a replaced primary (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.node_health import HeartbeatStats
 from holdfast.core.model.server_view import ServerStatus

@@ -1,7 +1,5 @@
 """Rules for a pair of regions: the relay, its upstream, and changes of role (docs/internals/regions.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Final

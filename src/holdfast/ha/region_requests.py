@@ -1,7 +1,5 @@
 """Preconditions and effects of the operator's requests to a region (docs/admin/regions.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

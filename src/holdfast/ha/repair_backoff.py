@@ -1,7 +1,5 @@
 """Back-off and alarms for actions that fail, and for repairs that succeed without taking effect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -10,8 +10,6 @@ The ladder only asks for a step. The election decides which node has every commi
 directory may be discarded, so no commit depends on this state, which is lost when the agent exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum

@@ -1,7 +1,5 @@
 """Preconditions of a planned restart, and the order of a rolling one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

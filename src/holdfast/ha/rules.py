@@ -1,7 +1,5 @@
 """Rules for a single node and their actions. `state_table` selects the rule that applies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

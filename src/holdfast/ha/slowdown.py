@@ -5,8 +5,6 @@ the timeouts that declare something failed are multiplied by it. This is the rul
 HA rules need: they keep no state, and judge processes on other hosts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

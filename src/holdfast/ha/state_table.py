@@ -3,8 +3,6 @@
 A pair that is not in the table raises `ProtocolViolationError`, and the agent fences its server.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The decision when a primary's apply workers may confirm their positions to their publishers."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

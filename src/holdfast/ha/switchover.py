@@ -1,7 +1,5 @@
 """Preconditions of a switchover and selection of its target."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 

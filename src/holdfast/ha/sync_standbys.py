@@ -1,7 +1,5 @@
 """Maintenance of the synchronous standbys and the leader lease by the primary (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from functools import partial

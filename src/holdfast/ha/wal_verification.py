@@ -5,8 +5,6 @@ A snapshot restores the incarnation together with the data, so nothing on the di
 that it has every acknowledged commit that it once had. An unverified node neither leads nor vouches for a candidate.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member

@@ -1,7 +1,5 @@
 """Choice of the synchronous standbys by availability zone (docs/concepts/durability.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

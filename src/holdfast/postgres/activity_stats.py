@@ -1,7 +1,5 @@
 """Session statistics and heartbeat rows. They inform failure detection, but never a decision about data."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

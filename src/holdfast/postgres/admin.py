@@ -4,8 +4,6 @@ It runs fixed catalog and control statements only. Whatever plans, reads or writ
 `holdfast.postgres.owner_login`. An import contract lists the modules that may use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any

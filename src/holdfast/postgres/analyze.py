@@ -1,7 +1,5 @@
 """Collection of statistics. ANALYZE evaluates the expressions of indexes and statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The replication slots with which every node retains WAL until the primary has archived it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.lsn import Lsn

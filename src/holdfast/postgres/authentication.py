@@ -3,8 +3,6 @@
 Source: PostgreSQL manual, "Client Authentication" and "Secure TCP/IP Connections with SSL".
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import socket

@@ -1,7 +1,5 @@
 """Creation of a new database cluster: initdb, the roles and the `holdfast` schema."""
 
-from __future__ import annotations
-
 import re
 
 import structlog

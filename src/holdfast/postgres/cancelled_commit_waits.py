@@ -4,8 +4,6 @@ The server logs a cancelled wait whatever ``client_min_messages`` is, and does s
 A client can forge such an entry, so it is only a reason to wait for the quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -121,7 +119,7 @@ class CommitWaitMonitor:
         """Process new log entries, and return whether the log was up to date."""
         try:
             entries = await self._instance.run_disk_io("commit waits", self._read_log)
-        except (PostgresError, OSError, psutil.Error):
+        except PostgresError, OSError, psutil.Error:
             return False
         self._offsets = entries.offsets
         self._prefixes += entries.prefixes

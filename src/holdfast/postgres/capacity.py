@@ -1,7 +1,5 @@
 """Measurement of the resources for which a server is sized."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

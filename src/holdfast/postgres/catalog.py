@@ -1,7 +1,5 @@
 """Lookup of the names of databases and relations."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

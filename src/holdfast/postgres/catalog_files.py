@@ -3,8 +3,6 @@
 Dead rows count too, because their visibility is unknown. Rows written since the last checkpoint may be absent.
 """
 
-from __future__ import annotations
-
 import filecmp
 import os
 import struct
@@ -74,7 +72,7 @@ def _is_still_empty(main: Path, init: Path, horizon_xid: int | None) -> bool:
         return False
     try:
         return all(_was_seen_dead(item, horizon_xid) for item in _read_tuples(main))
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         return False
 
 
@@ -104,7 +102,7 @@ def may_hold_data(data_dir: Path, major: int, tablespace_oid: int) -> bool:
             for row in _read_rows(database, _PG_CLASS):
                 if row.startswith(oid, _RELTABLESPACE_OFFSET) and not row.startswith(b"t", persistence_offset):
                     return True
-    except (OSError, LookupError, ValueError, struct.error):
+    except OSError, LookupError, ValueError, struct.error:
         return True
     return False
 

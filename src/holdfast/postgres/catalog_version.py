@@ -4,8 +4,6 @@ A connection in a user's database can hinder its clients. It therefore lasts onl
 opened where it could take a client's slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The applications' sessions on a server, for the drain before planned work."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 

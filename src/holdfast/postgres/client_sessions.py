@@ -1,6 +1,6 @@
 """Queries that list client sessions and cancel or terminate them."""
 
-from __future__ import annotations
+from typing import Any
 
 from holdfast.core.model.client_sessions import ActiveSession, StatementId
 from holdfast.postgres.instance import Instance
@@ -48,7 +48,7 @@ async def list_client_sessions(instance: Instance) -> tuple[ActiveSession, ...]:
     rows = await instance.get_session("activity").fetch(_SESSIONS_QUERY, (APPLICATION_NAME,))
     sessions = []
     for pid, session, statement, *columns, blocked_by, blocked_ms in rows:
-        fields = [*columns, tuple(blocked_by or ()), blocked_ms or 0]
+        fields: list[Any] = [*columns, tuple(blocked_by or ()), blocked_ms or 0]
         sessions.append(ActiveSession((pid, session, statement), *fields))
     return tuple(sessions)
 

@@ -1,7 +1,5 @@
 """The configuration files that the agent manages: `holdfast.conf`, `pg_hba.conf` and the password file."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import re
@@ -531,7 +529,7 @@ def parse_upstream_address(conninfo: str) -> str | None:
         return None
     try:
         return parse_upstream(conninfo_to_dict(conninfo)).address
-    except (ProgrammingError, ValueError):
+    except ProgrammingError, ValueError:
         return "unreadable"
 
 

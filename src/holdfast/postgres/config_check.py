@@ -6,8 +6,6 @@ startup process. That process waits on a named pipe in place of ``backup_label``
 fails when the pipe is closed. Its failure shows that everything before it was accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

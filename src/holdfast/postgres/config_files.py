@@ -4,8 +4,6 @@ The syntax is that of the PostgreSQL manual, "Parameter Interaction via the Conf
 File". The server itself cannot be asked, because it does not start if an included file is missing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -81,7 +79,7 @@ class ConfigReader:
                     return path.read_text(encoding="utf-8", errors="replace")
                 if is_optional:
                     return ""
-        except (OSError, RuntimeError):  # the latter for a loop of links
+        except OSError, RuntimeError:  # the latter for a loop of links
             pass
         self._unreadable.append(str(path).removeprefix(f"{self._data_dir}/"))
         return ""
@@ -91,7 +89,7 @@ class ConfigReader:
         try:
             if directive == "include_dir" and self._may_read(path.resolve()):
                 return sorted(p for p in path.iterdir() if p.suffix == ".conf" and not p.name.startswith("."))
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             pass
         return [path]
 

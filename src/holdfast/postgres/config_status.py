@@ -1,7 +1,5 @@
 """Differences between a server's configuration and what is in effect."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

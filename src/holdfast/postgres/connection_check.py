@@ -1,7 +1,5 @@
 """A test of whether Holdfast's TCP clients can reach a postmaster that is still starting up."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import Final

@@ -3,8 +3,6 @@
 Times are milliseconds of a monotonic clock.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

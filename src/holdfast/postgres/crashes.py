@@ -1,7 +1,5 @@
 """Collection of the evidence that ties a crash of the local server to a backend."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import re

@@ -1,7 +1,5 @@
 """Inspection of everything on a server that can weaken the durability of acknowledged commits."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """The environment variables of the server and of the programs that the agent runs for its own purposes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """The table ``holdfast.epochs``, which records the first LSN and transaction ID of each epoch."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from holdfast.core.model.errors import PostgresError

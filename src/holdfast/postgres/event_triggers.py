@@ -1,7 +1,5 @@
 """Administrative DDL that fires none of a database's event triggers, whose functions other roles may own."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.postgres.inventory import Fetch

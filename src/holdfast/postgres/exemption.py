@@ -3,8 +3,6 @@
 An import contract lists the modules that have any, and docs/internals/superuser.md says what protects each.
 """
 
-from __future__ import annotations
-
 from holdfast.core.sql.schemas import EXEMPTION
 
 

@@ -7,8 +7,6 @@ The search path of the client's session is unknown, and names may have changed s
 sees only schemas that no other role can change, and those that the client's role has put in its own ``search_path``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

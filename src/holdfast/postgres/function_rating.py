@@ -4,8 +4,6 @@ Its input is a JSON list with the owner, the body and the SET clauses of each fu
 with the flags of `scan_settings` for each, or null if the owner's functions have taken too long.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Each owner has bounds of its own, so that its functions cannot displace those of another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Sampling of the server state that the health checks in `holdfast.ha.health_checks` evaluate."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

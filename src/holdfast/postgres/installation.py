@@ -1,7 +1,5 @@
 """Discovery of the PostgreSQL binaries."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -246,7 +244,7 @@ def _list_system_directories() -> Iterator[Path]:
             out = subprocess.run(
                 [pg_config, "--bindir"], capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True
             ).stdout
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             return
         yield Path(out.strip())
 
@@ -262,7 +260,7 @@ def _can_run_as(installation: Installation, user: OsUser) -> bool:
             timeout=_VERSION_TIMEOUT_S,
             check=True,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False
     return True
 

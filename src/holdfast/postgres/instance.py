@@ -1,7 +1,5 @@
 """The state shared by all operations on a server: paths, postmaster, configuration and connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -13,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 import structlog
 from psycopg.conninfo import make_conninfo
@@ -63,8 +61,6 @@ from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 from holdfast.system.waiting import Wait
-
-T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.002
@@ -235,7 +231,7 @@ class Instance:
             return self.running
         try:
             state = await self.run_disk_io("adoption", self._inspect_postmaster)
-        except (DiskTimeoutError, OSError):
+        except DiskTimeoutError, OSError:
             return False
         postmaster = None if state is None else Postmaster.find(self.layout.data_dir, self.exited)
         if state is None or postmaster is None:
@@ -291,7 +287,7 @@ class Instance:
         try:
             ((data_dir,),) = await session.fetch("SELECT current_setting('data_directory')")
             return await asyncio.to_thread(Path(data_dir).samefile, self.layout.data_dir)
-        except (PostgresError, OSError):
+        except PostgresError, OSError:
             return False
         finally:
             await session.close()
@@ -340,7 +336,7 @@ class Instance:
         if self._exit_task is not None and self.is_exiting:
             await asyncio.wait([self._exit_task])
 
-    async def run_disk_io(self, purpose: str, function: Callable[[], T]) -> T:
+    async def run_disk_io[T](self, purpose: str, function: Callable[[], T]) -> T:
         """Run ``function`` on a thread. Raises `DiskTimeoutError` after ``agent_statement_timeout_ms``."""
         return await self.disk.call(purpose, function, self.timeouts.agent_statement_timeout_ms)
 

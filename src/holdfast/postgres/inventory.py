@@ -4,8 +4,6 @@ The queries run no code of a database's owner. Except in `check_unlogged`, they 
 functions, and wait for no lock on a user's table.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A temporary server on a copy of a data directory, without TCP, replication or archiving."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Upper bound on the time at which a standby last received WAL. It cannot have confirmed any later commit."""
 
-from __future__ import annotations
-
 from holdfast.core.model.lsn import Lsn
 
 

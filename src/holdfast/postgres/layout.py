@@ -1,7 +1,5 @@
 """File locations of one server."""
 
-from __future__ import annotations
-
 import os
 import struct
 from dataclasses import dataclass
@@ -134,7 +132,7 @@ class InstanceLayout:
     def read_major_version(self) -> int | None:
         try:
             return int((self.data_dir / "PG_VERSION").read_text().strip())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def read_system_identifier(self) -> str | None:
@@ -144,7 +142,7 @@ class InstanceLayout:
         """Return the data directory's incarnation (a random ID that changes when its contents are replaced), if any."""
         try:
             text = (self.data_dir / _INCARNATION_FILE).read_text().strip()
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             return None
         return text if INCARNATION.match(text) else None
 

@@ -5,8 +5,6 @@ accepts requests only from its own user and root. Its deadline is on CLOCK_BOOTT
 restarted agent reconnects to the existing watchdog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -56,7 +54,7 @@ class KillDeadline:
             return cls(
                 int(fields["pid"]), float(fields["started_at"]), int(fields["deadline_ms"]), str(fields["lease_id"])
             )
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None
 
     def to_json(self) -> bytes:
@@ -118,7 +116,7 @@ class LeaseWatchdog:
                 sock.connect(f"\0{self._name}")
                 sock.send(request)
                 return await loop.sock_recv(sock, _MAX_MESSAGE_BYTES)
-            except (ConnectionRefusedError, ConnectionResetError, BlockingIOError):
+            except ConnectionRefusedError, ConnectionResetError, BlockingIOError:
                 return None
 
     def _spawn(self) -> None:

@@ -1,7 +1,5 @@
 """The locales of this host (PostgreSQL manual, "Locale Support")."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

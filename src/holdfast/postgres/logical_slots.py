@@ -1,7 +1,5 @@
 """The logical slots in a data directory, which a change of the primary could lose."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import struct

@@ -1,7 +1,5 @@
 """A test login to the local server. It does not use libpq, which hides the SQLSTATE of a failed login."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Periodic repairs on a running server that keep it usable for the next failover, rewind or clone."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Detection of WAL and tablespace volumes that are not mounted. All functions block, and may raise OSError."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection
@@ -59,13 +57,13 @@ def _list_mount_points() -> set[Path]:
 def _read_record(layout: InstanceLayout) -> dict[str, str]:
     try:
         return dict(json.loads((layout.agent_dir / _MOUNTS_FILE).read_text()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
 
 
 def _read_fstab() -> list[Path]:
     try:
         text = FSTAB.read_text(errors="replace")
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return []
     return [Path(name.replace(r"\040", " ")).resolve() for name in _FSTAB_MOUNT_POINT.findall(text)]

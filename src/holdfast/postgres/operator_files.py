@@ -5,8 +5,6 @@ pg_basebackup fail on a file that the source server cannot read (PostgreSQL manu
 All functions block, and may raise OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Conditions of a running server that no reload can correct."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from functools import partial

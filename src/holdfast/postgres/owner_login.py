@@ -4,8 +4,6 @@ Any query on a table can do that, because the planner evaluates constant parts o
 boundary, since the code can undo it. See docs/internals/decisions/2027-01-01-the-login-is-the-boundary.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Mapping

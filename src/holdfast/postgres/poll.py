@@ -1,7 +1,5 @@
 """The status query of the HA loop, and its conversion to a `ServerView`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

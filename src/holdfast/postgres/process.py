@@ -1,7 +1,5 @@
 """Control of the postmaster process, which outlives the agent: start, adoption, monitoring, shutdown and kill."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -62,7 +60,7 @@ class PidFile:
             lines = (data_dir / "postmaster.pid").read_text().splitlines()
             pid = int(lines[0])
             status = lines[7].strip() if len(lines) > 7 else ""
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return None
         return cls(pid, status) if pid > 0 else None
 
@@ -88,7 +86,7 @@ class Postmaster:
         try:
             start_ticks = read_kernel_file(f"/proc/{self.pid}/stat").rpartition(b")")[2].split()[19]
             return f"{BOOT_ID.read_text().strip()}:{self.pid}:{int(start_ticks)}"
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return None
 
     @classmethod
@@ -134,7 +132,7 @@ class Postmaster:
             if not _is_postmaster_of(process, data_dir):
                 return None
             postmaster = cls(process, None, exited)
-        except (psutil.NoSuchProcess, psutil.AccessDenied, ProcessLookupError):
+        except psutil.NoSuchProcess, psutil.AccessDenied, ProcessLookupError:
             return None
         if not process.is_running():  # the PID was reused before the watch began
             postmaster.stop_watching()
@@ -318,7 +316,7 @@ def remove_stale_lock_file(path: Path) -> None:
         if is_stale:
             _log.info("removing a stale lock file", path=str(path))
             path.unlink()
-    except (OSError, IndexError, psutil.Error):
+    except OSError, IndexError, psutil.Error:
         return  # PostgreSQL decides
 
 
@@ -444,7 +442,7 @@ def read_timeslice_counts(pid: int) -> dict[int, int] | None:
         if any(_is_runnable(each) for each in watched):
             return None
         counts = {each: int(read_kernel_file(f"/proc/{each}/schedstat").split()[2]) for each in watched}
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
     return counts if any(counts.values()) else None  # all zero if scheduler statistics are disabled
 
@@ -485,7 +483,7 @@ def read_runnable_ms(pid: int) -> float | None:
     try:
         ran_ns, waited_ns = read_kernel_file(f"/proc/{pid}/schedstat").split()[:2]
         return (int(ran_ns) + int(waited_ns)) / 1e6 or None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

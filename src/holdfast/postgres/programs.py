@@ -1,7 +1,5 @@
 """Execution of PostgreSQL's programs as the server's OS user."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -156,7 +154,7 @@ async def _write_stdin(process: asyncio.subprocess.Process, text: str | None) ->
         process.stdin.write(text.encode())
         await process.stdin.drain()
         process.stdin.close()
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         pass  # the exit status reports the failure
 
 

@@ -1,7 +1,5 @@
 """The quorum LSN of a primary, up to which WAL may leave the cluster (docs/internals/protocol.md, "The quorum LSN")."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

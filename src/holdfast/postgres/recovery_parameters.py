@@ -4,8 +4,6 @@ Recovery records the primary's values in the control file. With a lower value a 
 one pauses replay (PostgreSQL manual, "Hot Standby", "Administrator's Overview").
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

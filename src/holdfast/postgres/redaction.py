@@ -1,7 +1,5 @@
 """Removal of passwords from configuration files."""
 
-from __future__ import annotations
-
 import re
 
 from psycopg import ProgrammingError

@@ -1,7 +1,5 @@
 """Checks of what a server needs after a failover: logins at other servers, its own files and its libraries."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -8,8 +8,6 @@ The caller has decided that no election needs the local WAL. These invariants ho
   crash. The repaired directory is a new incarnation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The corresponding methods of `Server` document their contracts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Open sessions survive a password change, so it would otherwise go unnoticed unti
 primary. If the agent itself is locked out, it uses peer authentication until the password is restored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ An administrator can lock, truncate, drop or restore these objects at any time, 
 requires them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -5,15 +5,11 @@ definitions. An owner who exchanges two schemas meanwhile therefore changes whic
 lock prevents that. See docs/internals/decisions/2026-12-28-upgrade-untrusted-code.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.inventory import Fetch
-
-T = TypeVar("T")
 
 _ATTEMPTS: Final = 5
 _DISABLE_TIMEOUTS: Final = """
@@ -49,7 +45,7 @@ class DefinitionsChangedError(PostgresError):
         super().__init__(f"objects were altered or dropped during each of {_ATTEMPTS} attempts to dump the schema")
 
 
-async def dump_unchanged(fetch: Fetch, dump: Callable[[str], Awaitable[T]]) -> T:
+async def dump_unchanged[T](fetch: Fetch, dump: Callable[[str], Awaitable[T]]) -> T:
     """Return the result of a call of ``dump`` during which no object of its snapshot was altered or dropped.
 
     ``dump`` receives pg_dump's option for that snapshot. What it checks with ``fetch`` meanwhile also holds for the

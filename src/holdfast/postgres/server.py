@@ -1,7 +1,5 @@
 """The operations that an agent performs on its local PostgreSQL server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Any client can write any line there, even without logging in: ``log_line_prefix`
 message as it is. The text may explain a failure that was observed otherwise, or say where to look. It proves nothing.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

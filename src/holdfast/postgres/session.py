@@ -1,7 +1,5 @@
 """The agent's superuser connections, with timeouts and automatic reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -11,7 +9,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import psycopg
 import structlog
@@ -36,7 +34,6 @@ from holdfast.core.sql.schemas import find_foreign_code
 from holdfast.system.cpu_wait import PidSource
 from holdfast.system.waiting import Wait
 
-T = TypeVar("T")
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 _log = structlog.get_logger(__name__)
 
@@ -167,7 +164,7 @@ class _AbortingConnection(ClosableConnection):
     frozen or its host is down.
     """
 
-    async def wait(self, gen: PQGen[T], interval: float = 1.0, *arguments: Any, **options: Any) -> T:
+    async def wait[T](self, gen: PQGen[T], interval: float = 1.0, *arguments: Any, **options: Any) -> T:
         try:
             return await waiting.wait_async(gen, self.pgconn.socket, interval, *arguments, **options)
         except asyncio.CancelledError:
@@ -250,7 +247,7 @@ def _read_local_major(address: Mapping[str, object]) -> int | None:
     try:
         data_dir = lock_file.read_text().splitlines()[1]
         return int(Path(data_dir, "PG_VERSION").read_text())
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
 
 

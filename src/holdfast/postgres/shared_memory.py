@@ -4,8 +4,6 @@ PostgreSQL frees its files in `/dev/shm` and its System V segment only at the ne
 number of segments is limited (`kernel.shmmni`), so they must be removed together with a data directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import struct
@@ -60,7 +58,7 @@ def find_orphaned_shared_memory(data_dir: Path) -> SharedMemory:
     """Return the shared memory left by the last server of a data directory, if it was killed."""
     try:
         key, segment = map(int, (data_dir / "postmaster.pid").read_text().splitlines()[_KEY_LINE].split())
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return SharedMemory()
     if (key, 0) != _list_segments().get(segment):
         return SharedMemory()  # the ID was reused, or the segment is in use

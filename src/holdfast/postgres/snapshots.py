@@ -3,8 +3,6 @@
 Clients may be waiting for the command that imports this module, so it has few imports.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

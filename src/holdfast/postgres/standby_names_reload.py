@@ -5,8 +5,6 @@ according to the value that it last read (syncrep.c). Both reload late: a checkp
 minute. PostgreSQL does not report this, so pending signals and process states are read from /proc (proc(5)).
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Analysis of the server log after a failed start or an exit, with hints that name Holdfast's settings."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

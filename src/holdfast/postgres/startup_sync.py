@@ -4,8 +4,6 @@ Before crash recovery, PostgreSQL calls fsync for each file, which takes minutes
 call for each file system, but also waits for the writes of other programs, so it is used only for many files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Mapping

@@ -4,8 +4,6 @@ A recovery target cannot be changed without a restart. The server therefore has 
 and receives only the WAL that it may replay. It takes the zeros that follow for the end of the WAL, and keeps retrying.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The operator installs it with ``holdfast apply``. Only a cluster that has an ena
 other, apply workers send no feedback. See docs/internals/decisions/2026-12-28-subscriptions.md.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.postgres.event_triggers import run_without_event_triggers

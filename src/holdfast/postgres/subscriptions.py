@@ -1,7 +1,5 @@
 """The subscriptions of a primary, their apply workers, and the feedback that these send to the publishers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import dataclass

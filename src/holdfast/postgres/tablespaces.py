@@ -1,7 +1,5 @@
 """The tablespace directories that a server needs in order to start."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

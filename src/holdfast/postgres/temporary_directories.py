@@ -1,7 +1,5 @@
 """Cleanup of the staged and replaced data directories that a killed agent leaves behind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil
@@ -28,6 +26,6 @@ def kill_programs_in(directory: Path) -> None:
             if process.cwd() == str(directory) and process.name().startswith(_PROGRAMS):
                 process.kill()
                 killed.append(process)
-        except (psutil.NoSuchProcess, psutil.AccessDenied):
+        except psutil.NoSuchProcess, psutil.AccessDenied:
             continue
     psutil.wait_procs(killed, timeout=5)

@@ -1,7 +1,5 @@
 """TLS for the server and for connections to other servers (PostgreSQL manual, "Secure TCP/IP Connections with SSL")."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from holdfast.core.config.settings import TlsSettings

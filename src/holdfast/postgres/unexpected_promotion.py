@@ -5,8 +5,6 @@ cannot be compared with those of other nodes, so the fact is recorded beside the
 All functions block and may raise OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -4,8 +4,6 @@ Each may be a mount point and may contain the operator's files. A new copy is th
 and installed by renaming PostgreSQL's entries only. All functions block, and may raise OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The operating system user that runs PostgreSQL when Holdfast runs as root."""
 
-from __future__ import annotations
-
 import errno
 import os
 import pwd
@@ -134,7 +132,7 @@ def refuse_root(*paths: Path | None) -> None:
             )
         try:
             uid = path.lstat().st_uid or path.stat().st_uid
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if uid != 0:
             owner = f"'#{uid}'"

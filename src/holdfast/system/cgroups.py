@@ -3,8 +3,6 @@
 Sources: cgroups(7), and the kernel's admin-guide/cgroup-v2 and admin-guide/cgroup-v1/memory.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The agent's clock. Timeouts and timestamps both use the event loop's, so that they agree."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

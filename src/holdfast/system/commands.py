@@ -1,7 +1,5 @@
 """Execution of operator-configured commands with a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,15 +1,11 @@
 """A limit on the CPU time for analyzing untrusted texts, whichever regular expression turns out to be slow."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 RESERVE_S: Final = 0.5
 """The most that one text can take, and by which all texts together can exceed their allowances."""
@@ -28,7 +24,7 @@ class CpuBudget:
     def __init__(self) -> None:
         self._remaining_s = RESERVE_S
 
-    def run(self, analyze: Callable[[bytes], T], text: bytes) -> T | None:
+    def run[T](self, analyze: Callable[[bytes], T], text: bytes) -> T | None:
         """Return ``analyze(text)``, or None if that takes too long. It can be interrupted anywhere, so it must be pure.
 
         Signals reach only the main thread, so others have no limit.
@@ -50,7 +46,7 @@ class CpuBudget:
                 gc.enable()
 
 
-def _run_with_timer(analyze: Callable[[bytes], T], text: bytes, limit_s: float) -> T:
+def _run_with_timer[T](analyze: Callable[[bytes], T], text: bytes, limit_s: float) -> T:
     expires_s = time.thread_time() + limit_s
     is_running = True
 

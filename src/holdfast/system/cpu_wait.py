@@ -4,8 +4,6 @@ A process on a saturated host is runnable most of the time. One that is stopped,
 spins gets its CPU time counted. The source is ``/proc/PID/schedstat`` (Linux, Documentation/scheduler/sched-stats.rst).
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable
@@ -37,7 +35,7 @@ def _read_scheduler_times(pid: int) -> _SchedulerTimes | None:
         sleeps = int(status.partition(b"\nvoluntary_ctxt_switches:")[2].split()[0])
         fields = read_kernel_file(f"/proc/{pid}/schedstat").split()
         return _SchedulerTimes(int(fields[0]) / 1e9, int(fields[1]) / 1e9, b"\nState:\tR" in status, sleeps)
-    except (OSError, ValueError, IndexError):  # it has exited, or the kernel lacks CONFIG_SCHED_INFO
+    except OSError, ValueError, IndexError:  # it has exited, or the kernel lacks CONFIG_SCHED_INFO
         return None
 
 

@@ -1,7 +1,5 @@
 """A daemon's handling of SIGHUP while it starts, and the replacement of its program within the same process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Cancellable directory copy. It runs in a thread, so that no child process can outlive the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

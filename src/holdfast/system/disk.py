@@ -3,8 +3,6 @@
 The default executor is unsuitable: a few blocked calls would exhaust it and stall name resolution too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -12,7 +10,7 @@ import queue
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import psutil
 
@@ -21,7 +19,6 @@ from holdfast.core.model.node_health import DiskSpace, ResourcePressure
 from holdfast.system.procfs import read_kernel_file
 from holdfast.system.waiting import Wait
 
-T = TypeVar("T")
 _PROBE_FILE = "storage-probe"
 _PROBE_BYTES = 4096
 _COMPLETED_WRITE_FIELDS = (4, 15)
@@ -73,7 +70,7 @@ class DiskExecutor:
     def __init__(self) -> None:
         self._in_flight: dict[str, asyncio.Future[object]] = {}
 
-    async def call(self, purpose: str, function: Callable[[], T], deadline_ms: int | None) -> T:
+    async def call[T](self, purpose: str, function: Callable[[], T], deadline_ms: int | None) -> T:
         """Run ``function`` on a thread; raise `DiskTimeoutError` after ``deadline_ms``, unless that is None."""
         if purpose in self._in_flight:
             raise DiskTimeoutError(f"the file system has not answered an earlier call yet ({purpose})")
@@ -116,12 +113,12 @@ class DiskExecutor:
         return future.result()
 
 
-async def run_on_disk_thread(function: Callable[[], T]) -> T:
+async def run_on_disk_thread[T](function: Callable[[], T]) -> T:
     """Run ``function`` on a thread without a timeout. If the caller is cancelled, the call continues unobserved."""
     return await DiskExecutor().call("storage", function, None)
 
 
-def _discard_result(future: asyncio.Future[T]) -> None:
+def _discard_result[T](future: asyncio.Future[T]) -> None:
     if not future.cancelled():
         future.exception()
 
@@ -157,7 +154,7 @@ def read_completed_writes(device: int) -> int | None:
     try:
         counts = read_kernel_file(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").split()
         return sum(int(counts[field]) for field in _COMPLETED_WRITE_FIELDS if field < len(counts))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -165,7 +162,7 @@ def read_pressure() -> ResourcePressure | None:
     """Return pressure stall information, or None if the kernel has none."""
     try:
         averages = [_parse_some_avg10(read_kernel_file(f"/proc/pressure/{name}").decode()) for name in _RESOURCES]
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
     return ResourcePressure(*averages)
 

@@ -1,11 +1,9 @@
 """Tests for files that distinguish "absent" from "unknown".
 
-Since Python 3.14, `Path.exists` and its relatives return False after any error. A failing disk or a missing permission
+`Path.exists` and its relatives return False after any error. A failing disk or a missing permission
 would then look like an empty data directory, or like a WAL segment that needs no archiving. These functions raise
 `OSError` instead, in every version.
 """
-
-from __future__ import annotations
 
 import errno
 import os
@@ -35,7 +33,7 @@ def is_symlink(path: os.PathLike[str]) -> bool:
 def find_paths(directory: Path, pattern: str, *, skip_denied: bool = False) -> list[Path]:
     """Return the sorted paths that match a relative pattern without ``**``. The directory need not exist.
 
-    Use this where an empty result permits a change: since Python 3.12, `Path.glob` skips a directory after any error.
+    Use this where an empty result permits a change: `Path.glob` skips a directory after any error.
     Raises `OSError`. With ``skip_denied``, a directory that this user may not list counts as empty.
     """
     if not is_directory(directory):

@@ -1,7 +1,5 @@
 """Atomic and durable file operations, with ownership for the PostgreSQL user."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """Child processes that continue with the parent's code and memory, and never outlive it."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

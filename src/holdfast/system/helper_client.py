@@ -1,7 +1,5 @@
 """Requests to holdfast-helper.service, which performs the few actions for which the agent lacks the privileges."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import stat

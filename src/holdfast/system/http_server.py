@@ -6,8 +6,6 @@ start a task or reach body parsing, decompression, keep-alive or pipelining. Wit
 only together with a verified client certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac

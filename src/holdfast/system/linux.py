@@ -4,8 +4,6 @@ The `os` and `signal` modules offer a call only if the build machine's headers d
 conda-forge's use old headers. These functions ask the running system instead.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

@@ -1,7 +1,5 @@
 """Rate limit for log lines that a peer can cause in any number."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Configuration of structured logging."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

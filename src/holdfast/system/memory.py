@@ -1,7 +1,5 @@
 """Settings that keep the resident memory of a daemon small."""
 
-from __future__ import annotations
-
 import asyncio.sslproto
 import ctypes
 import gc

@@ -3,8 +3,6 @@
 They have process sessions of their own and get a new parent, so only a variable in their environment identifies them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

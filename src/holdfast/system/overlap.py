@@ -6,8 +6,6 @@ and ``RestartKillSignal=SIGUSR2`` (systemd.kill(5)), and declares this by settin
 The processes reach each other through its ``RuntimeDirectory``, which must be private and preserved.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -3,8 +3,6 @@
 Waking a sleeping process costs more than most checks, so the tasks of an idle one also wake at the same moments.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The limit on connections that have not authenticated yet."""
 
-from __future__ import annotations
-
 import errno
 import resource
 import time

@@ -6,8 +6,6 @@ background work only has a nice value, from which the I/O scheduler BFQ derives 
 Sources: the kernel's admin-guide/cgroup-v2, and "Control Group APIs and Delegation" in systemd's documentation.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator, Sequence

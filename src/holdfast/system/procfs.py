@@ -1,7 +1,5 @@
 """Reads from /proc and /sys (see proc(5)) that are cheap enough to repeat many times per second."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final
@@ -25,7 +23,7 @@ def read_process_state(pid: int) -> tuple[str, int] | None:
     """Return a process's state letter, such as ``T`` for stopped, and its parent's PID; None if it does not exist."""
     try:
         state, parent = read_kernel_file(f"/proc/{pid}/stat").rpartition(b")")[2].split(maxsplit=2)[:2]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return state.decode(), int(parent)
 

@@ -1,7 +1,5 @@
 """The sign of progress of a program that prints nothing during long phases."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ asyncio, aiohttp and psycopg all resolve names through the event loop. PostgreSQ
 addresses from `address_cache`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

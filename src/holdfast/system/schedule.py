@@ -4,8 +4,6 @@ Use `holdfast.system.waiting` to wait for something, and `holdfast.system.pacing
 often while the cluster is idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 Tasks on which safety depends (the etcd watch, leases, the watchdog, failure detection) are not run through this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Awaitable, Callable, Sequence

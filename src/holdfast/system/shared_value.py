@@ -1,14 +1,10 @@
 """A value that one process publishes and a related process reads, without a system call or a lock on either side."""
 
-from __future__ import annotations
-
 import mmap
 import pickle
 import struct
 import zlib
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _SLOT_BYTES: Final = 16 * 1024**2
 """Address space for one version. Only the pages that are written take memory."""
@@ -18,7 +14,7 @@ _VERSION: Final = 0
 _PUBLISHED_MS: Final = 1
 
 
-class SharedValue(Generic[T]):
+class SharedValue[T]:
     """Anonymous shared memory, which must be created before `os.fork`. Values must be immutable.
 
     Versions alternate between two slots, so a writer that is stopped or killed halfway leaves the previous one intact.

@@ -1,7 +1,5 @@
 """Address resolution and listening sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

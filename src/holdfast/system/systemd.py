@@ -1,7 +1,5 @@
 """The state of units, and notifications to the service manager (sd_notify(3)), which need ``NOTIFY_SOCKET``."""
 
-from __future__ import annotations
-
 import glob
 import os
 import socket

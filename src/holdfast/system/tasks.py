@@ -1,12 +1,8 @@
 """Cancellation and joining of asyncio tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
@@ -17,7 +13,7 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
     await asyncio.gather(*present, return_exceptions=True)
 
 
-async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Run ``calls`` concurrently. The first exception is raised only once all have ended."""
     results: list[T] = []
     for result in await asyncio.gather(*calls, return_exceptions=True):

@@ -1,16 +1,10 @@
 """Blocking calls that must finish before their caller is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-async def run_in_thread(function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+async def run_in_thread[**P, T](function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
     """Run ``function`` in a thread, delaying cancellation until it ends so that cleanup cannot race with it."""
     task = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **keywords))
     try:

@@ -1,7 +1,5 @@
 """The server side of a TLS connection, with the interface of a non-blocking socket."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl
@@ -37,13 +35,13 @@ class TlsSocket:
         """Return the data of one record, even if it exceeds ``size``."""
         try:
             return self._sock.recv(_RECORD_BYTES)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     def send(self, data: bytes | memoryview) -> int:
         try:
             return self._sock.send(data) if data else 0
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     def sendmsg(self, buffers: Iterable[memoryview]) -> int:

@@ -1,7 +1,5 @@
 """The file through which ``holdfast run vip`` reports its state to the proxy on the same host."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -14,8 +14,6 @@ A `Wait` is used once, in one of three forms::
         await request()
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

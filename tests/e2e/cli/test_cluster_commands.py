@@ -3,8 +3,6 @@
 Cluster commands get only a copy of the client configuration and of the token, as on an operator's own machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The demo command: its output, its result file, and its cleanup after any kind of exit."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Each module starts with an empty application database and the default policy, an
 captures and reports of earlier modules remain. A test must undo any other change that it makes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Access to a local cluster as `holdfast up` creates it."""
 
-from __future__ import annotations
-
 import ssl
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """The activity history of a cluster, in the console, the commands and an incident report."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """`holdfast traffic queries` and `holdfast check tuning` on a cluster, with clients that use the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

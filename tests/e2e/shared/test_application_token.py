@@ -1,7 +1,5 @@
 """Application tokens: the outcome reported for a token matches the presence of its row."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """``holdfast apply`` on a running cluster. Members, restarts and failovers are tested in the extended tier."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The independence of failover from the agents' background processes, and the lifetime of those."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """A killed primary is captured before it rejoins, and the capture survives the rewind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A capture is uploaded before its node rejoins. A failed upload does not block the rejoin and is retried."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 from pathlib import Path

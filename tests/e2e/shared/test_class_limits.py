@@ -1,7 +1,5 @@
 """Per-class limits: sessions that exceed them are stopped, and other sessions are unaffected."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

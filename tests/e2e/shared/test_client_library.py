@@ -1,7 +1,5 @@
 """The client library finds the outcome of a key through the agents."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_client import OutcomeApi, Unavailable, UsageError

@@ -1,7 +1,5 @@
 """The responses that the clients of lost commits received, as a real proxy and real agents record them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commit tracking on a real cluster: every COMMIT interrupted by a failover is resolved."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

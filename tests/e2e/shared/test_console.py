@@ -1,7 +1,5 @@
 """The web console in a browser, against a cluster with traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

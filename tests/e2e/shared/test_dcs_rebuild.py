@@ -1,7 +1,5 @@
 """Rebuilding the cluster state after the DCS has lost it or was restored from an older backup."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

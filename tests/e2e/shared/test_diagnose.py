@@ -1,7 +1,5 @@
 """The diagnosis of a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack

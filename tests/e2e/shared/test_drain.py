@@ -1,7 +1,5 @@
 """Running work during switchovers and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Failover guarantees, tested on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

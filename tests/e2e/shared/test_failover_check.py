@@ -1,7 +1,5 @@
 """Command output before, during and after a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Fencing command, watchdog device, hooks and webhooks during a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

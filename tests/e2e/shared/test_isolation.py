@@ -1,7 +1,5 @@
 """A former primary rejects clients until it has rejoined, and the isolation is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The leader lease of an asynchronous primary, and the watchdog that kills the server when it expires."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Lost transactions under asynchronous replication that more than one node had received."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The server's log shows nothing of Holdfast for a steady application, apart from commit tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Run-time policy settings on real processes, changed through the requests that the commands send."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

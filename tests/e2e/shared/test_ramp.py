@@ -1,7 +1,5 @@
 """The ramp and the shedding of non-essential work after a change of primary."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads during a DCS outage, and the traces that Holdfast leaves on the servers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Replication connections through the proxy of a local cluster."""
 
-from __future__ import annotations
-
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state
 

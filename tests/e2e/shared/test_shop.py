@@ -1,7 +1,5 @@
 """The example shop takes orders across a failover, and rejects bad requests without changing anything."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

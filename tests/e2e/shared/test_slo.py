@@ -1,7 +1,5 @@
 """Error budgets and game days, through the commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

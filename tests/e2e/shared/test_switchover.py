@@ -1,7 +1,5 @@
 """Dry-run, scheduled, cancelled and aborted switchovers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

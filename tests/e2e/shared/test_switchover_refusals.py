@@ -1,7 +1,5 @@
 """A switchover is refused only for something that it would lose."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

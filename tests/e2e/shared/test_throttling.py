@@ -1,7 +1,5 @@
 """With the default policy, a query that saturates a server is throttled, and sleeps and lock waits are not."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import AsyncExitStack

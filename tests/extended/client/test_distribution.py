@@ -1,7 +1,5 @@
 """The client library installs and runs without the server package."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

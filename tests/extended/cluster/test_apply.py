@@ -1,7 +1,5 @@
 """``holdfast apply`` with changes of the members, restarts, interruptions and failovers, on a cluster with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator

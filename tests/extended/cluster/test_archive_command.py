@@ -1,7 +1,5 @@
 """The operator's own ``archive_command`` receives every finished segment, also across a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Mapping

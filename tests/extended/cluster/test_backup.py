@@ -1,7 +1,5 @@
 """``holdfast backup`` on a local cluster with an encrypted repository."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

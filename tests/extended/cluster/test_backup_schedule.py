@@ -1,7 +1,5 @@
 """The backup schedule of a running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Nodes that are created from a backup instead of from the primary."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Canaries that are refused, interrupted or promoted, and those that restart a server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Cluster-wide configuration and planned restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lost rows in a cluster whose captures are encrypted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

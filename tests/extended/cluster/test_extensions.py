@@ -1,7 +1,5 @@
 """The manual's recipes for extensions, on a cluster with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Detection of each primary failure that can be injected locally, and the cluster's reaction to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Commands on a cluster with the fixture database preserve its contents, or are refused before they change anything."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import subprocess

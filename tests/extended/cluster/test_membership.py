@@ -1,7 +1,5 @@
 """``holdfast node add``, ``reinit`` and ``remove`` on a sandbox cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """``holdfast migrate check`` on a running cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from holdfast_lab.drill.hosts.probes import fetch

@@ -1,7 +1,5 @@
 """Rolling upgrades of Holdfast, and their rollback, with real processes of two versions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

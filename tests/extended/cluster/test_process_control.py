@@ -1,7 +1,5 @@
 """Reload, restart and shutdown of an agent's process, and minor upgrades."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

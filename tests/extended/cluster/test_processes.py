@@ -1,7 +1,5 @@
 """Crashes and restarts of individual processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """A former primary is cloned automatically if its rewind fails, or if it does not stream afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

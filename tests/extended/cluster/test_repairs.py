@@ -1,7 +1,5 @@
 """Repairs that begin only after ``rejoin_timeout_ms``. They need nodes that have not been repaired before."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_lab.sandbox.cluster import LocalCluster

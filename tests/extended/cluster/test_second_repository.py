@@ -1,7 +1,5 @@
 """Two repositories with different keys. The drill repository-loss covers a full one, load and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

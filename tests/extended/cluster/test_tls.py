@@ -1,7 +1,5 @@
 """A cluster with TLS on every link."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

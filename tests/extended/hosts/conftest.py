@@ -1,7 +1,5 @@
 """Fixtures of the tests that run on the test bed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Iterator
 

@@ -1,7 +1,5 @@
 """Restart of the primary's agent under systemd."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands of the manual's page on authentication, on the hosts that ``holdfast init`` sets up."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

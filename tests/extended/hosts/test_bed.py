@@ -1,7 +1,5 @@
 """The test bed itself: it runs what `holdfast init` writes, with either service manager, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

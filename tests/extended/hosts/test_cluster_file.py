@@ -1,7 +1,5 @@
 """The commands of the manual that change installed hosts, and its runbooks for the operator's directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

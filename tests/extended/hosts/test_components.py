@@ -1,7 +1,5 @@
 """Missing components on installed hosts, as ``status`` and ``check failover`` show them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

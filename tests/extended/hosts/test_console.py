@@ -1,7 +1,5 @@
 """The web console on installed hosts, opened only after the primary's host has lost power."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """``holdfast failover`` and the maintenance of etcd's members, on the hosts that ``holdfast init`` sets up."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

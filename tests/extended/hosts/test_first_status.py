@@ -1,7 +1,5 @@
 """The output that an operator sees during an installation and after the first switchover."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

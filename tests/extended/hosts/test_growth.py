@@ -1,7 +1,5 @@
 """A cluster of one host, which is restored and grows while a client writes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

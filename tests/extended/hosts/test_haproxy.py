@@ -1,7 +1,5 @@
 """The documented configuration of HAProxy, with only the addresses and the path of the CA replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

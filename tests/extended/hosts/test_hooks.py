@@ -1,7 +1,5 @@
 """The hooks of the cluster file on installed hosts, with the manual's settings and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """The users, files, addresses and environment of the hosts that ``holdfast init`` sets up."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

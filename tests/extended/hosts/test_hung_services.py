@@ -1,7 +1,5 @@
 """Services that hang while their peers work."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """The HTTP requests that an idle cluster starts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

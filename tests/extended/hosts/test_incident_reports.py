@@ -1,7 +1,5 @@
 """Incident reports on the hosts of ``holdfast init``, where a proxy and an etcd member fail with the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

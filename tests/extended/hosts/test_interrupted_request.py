@@ -1,7 +1,5 @@
 """A request to an agent whose host loses power before it responds."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """The manual's in-place upgrade, on hosts whose files are never edited."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,7 +1,5 @@
 """A primary that is no longer what the cluster state says is replaced."""
 
-from __future__ import annotations
-
 import signal
 
 import psycopg
@@ -22,7 +20,7 @@ async def read_first_answer(cluster: HostCluster, query: str, node: str | None =
     async def is_answered() -> bool:
         try:
             rows.extend(await cluster.sql(query, node))
-        except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
+        except psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction:
             return False
         return True
 

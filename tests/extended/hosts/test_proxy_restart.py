@@ -1,7 +1,5 @@
 """Restart of a proxy under systemd while a transaction is open."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Changes of ``proxy.workers`` under systemd, with the commands of the manual."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Faults that a sound cluster does not notice, on the hosts of ``holdfast init``."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The subgroups of the agent's unit, under systemd and the machine's version of control groups."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

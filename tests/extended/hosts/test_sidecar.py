@@ -1,7 +1,5 @@
 """A sidecar proxy on an installed host: what it serves, and what its credentials let an attacker do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

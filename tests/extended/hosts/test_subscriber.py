@@ -1,7 +1,5 @@
 """Failover of a cluster that subscribes to a server outside it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

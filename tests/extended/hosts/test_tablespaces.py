@@ -1,7 +1,5 @@
 """Tablespaces on hosts that do not have the same directories."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """The virtual address of ``holdfast init --vip``, with keepalived and the documented connection strings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A virtual address that the manual's hook moves between subnets. This process is the router and its API."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

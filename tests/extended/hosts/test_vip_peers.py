@@ -1,7 +1,5 @@
 """The service of the virtual address alone, while its peers change. An echo server stands for the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Iterator, Sequence

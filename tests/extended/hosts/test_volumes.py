@@ -1,7 +1,5 @@
 """The hooks for snapshots and for growth, on real file systems."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The chart without Helm's hooks, in the order of Argo CD's manual ("Sync Phases and Waves")."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Helm chart on a real Kubernetes, under the restricted security profile. The tests use one release in turn."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

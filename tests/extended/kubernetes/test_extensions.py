@@ -1,7 +1,5 @@
 """The manual's recipes for extensions, with an image on Debian 13."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The image in a pod under the restricted security profile, and the faults that the node can inject."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The manual's in-place upgrade of a release, from Debian's PostgreSQL to the newest tested one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

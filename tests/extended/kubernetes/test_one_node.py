@@ -1,7 +1,5 @@
 """A release for development with another name, a sidecar, and backups to S3. The tests use it in turn."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

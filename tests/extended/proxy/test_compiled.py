@@ -1,7 +1,5 @@
 """The compiled modules pass the same tests as their sources."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

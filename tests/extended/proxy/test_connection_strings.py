@@ -1,7 +1,5 @@
 """The printed connection strings with their real drivers, through a proxy with a certificate of ``holdfast init``."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

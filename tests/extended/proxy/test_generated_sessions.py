@@ -1,7 +1,5 @@
 """The full run of the generated sessions (docs/internals/generated-sessions.md)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.proxy.generated.runner import COMMON_EVENTS, RARE_EVENTS, run_sessions

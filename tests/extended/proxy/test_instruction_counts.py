@@ -1,7 +1,5 @@
 """The compiled proxy's instructions per transaction, compared with the recorded counts."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

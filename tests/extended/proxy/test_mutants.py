@@ -1,7 +1,5 @@
 """Mutation tests of the proxy: each fault, inserted into a copy of the sources, fails a named test."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

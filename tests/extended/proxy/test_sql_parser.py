@@ -1,7 +1,5 @@
 """The lexer, checked against PostgreSQL's own scanner and parser on the SQL of its regression suite."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The failures of the order queue and of the archive that the shop's drills do not cause."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

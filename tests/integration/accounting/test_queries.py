@@ -1,7 +1,5 @@
 """Queries for transaction status, the first XID of an epoch, and the XIDs assigned in divergent WAL."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A real background process with small services, and the test as its agent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Isolation with nftables on the real kernel: only the intended connections are blocked, and no rules remain."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

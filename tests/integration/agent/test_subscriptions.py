@@ -1,7 +1,5 @@
 """Feedback of a primary's subscriptions to their publisher while its standby receives no WAL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

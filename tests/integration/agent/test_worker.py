@@ -1,7 +1,5 @@
 """Worker processes on a real server, used through the agent's route as a command uses them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Invalid input or environment: one error that names the setting and the fix, exit status 2, and no leftovers."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

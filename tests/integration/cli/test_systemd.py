@@ -1,7 +1,5 @@
 """Notifications that the daemons send to the service manager."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Authentication to etcd with TLS, client certificates and passwords, and errors for wrong settings."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

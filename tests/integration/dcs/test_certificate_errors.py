@@ -1,7 +1,5 @@
 """Errors for certificates that the right CA has signed, but for another time or name."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Contract tests that run against both the in-memory DCS and etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Behavior specific to etcd: failed endpoints, multiple members, lost responses and restored backups."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Finding etcd and running a private instance, including the error messages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

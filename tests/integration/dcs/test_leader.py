@@ -1,7 +1,5 @@
 """The placement of etcd's leader, and clients that lose a member."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable

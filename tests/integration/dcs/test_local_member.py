@@ -1,7 +1,5 @@
 """The start of an etcd member that the responding etcd does not list."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The health check's write probe against a real etcd."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """``holdfast apply`` runs no code of a database's owner, quotes all names, and keeps secrets out of the server log."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any

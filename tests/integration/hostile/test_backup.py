@@ -1,7 +1,5 @@
 """Backups, their verification and the rescue of a table run no code of the hostile owner as a superuser."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.conninfo import make_conninfo
 

@@ -1,7 +1,5 @@
 """Holdfast logs in and reads a catalog without running the code of the database's owner."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.postgres.admin import connect_admin

@@ -1,7 +1,5 @@
 """An owner who changes names between a check and its use gets no code run with another role's privileges."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Features that access user objects return correct results on a hostile database, without privilege escalation."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

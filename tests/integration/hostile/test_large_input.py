@@ -1,7 +1,5 @@
 """What one role writes into the catalogs neither occupies the agent nor hides what another role has written."""
 
-from __future__ import annotations
-
 import time
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Locks that any role can take, and that resemble those for which a login waits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

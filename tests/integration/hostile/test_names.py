@@ -1,7 +1,5 @@
 """Names that one role chooses never meet the privileges of a superuser or of another role."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """A third role's code does not gain the privileges of an owner login."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.errors import PostgresError

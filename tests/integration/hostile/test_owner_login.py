@@ -1,7 +1,5 @@
 """An owner login has no more than its owner's privileges, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A recovery script has only the privileges of the operator's login, and refuses a privileged one."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lines that a client writes to the server log cause no action and no finding."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

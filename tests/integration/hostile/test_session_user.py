@@ -1,7 +1,5 @@
 """No feature runs the code of a user-defined object in a superuser's session, apart from the listed exceptions."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.conninfo import make_conninfo
 

@@ -1,7 +1,5 @@
 """Upgrades and apply run no code of a user-defined object in a superuser's session."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.conninfo import make_conninfo
 

@@ -1,7 +1,5 @@
 """A major upgrade refuses the hostile database, and runs none of the code that it accepts as a superuser."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

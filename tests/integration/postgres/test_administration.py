@@ -1,7 +1,5 @@
 """Holdfast's connections and objects under role defaults, hardening and maintenance commands."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import aclosing

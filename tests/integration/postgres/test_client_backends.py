@@ -1,7 +1,5 @@
 """The sessions that a drain sees on a real server."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg import AsyncConnection
 

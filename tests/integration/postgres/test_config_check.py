@@ -1,7 +1,5 @@
 """Validation of a configuration by the real server programs, and detection of pending restarts."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The PostgreSQL contracts, run against both real servers and the simulator's model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

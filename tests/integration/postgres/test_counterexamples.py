@@ -4,8 +4,6 @@ Each test violates a protocol rule manually and observes the damage, then shows 
 ``COUNTEREXAMPLE_TESTS`` lists the tests for each counterexample, including those in other modules.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Evidence that the agent collects from real crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

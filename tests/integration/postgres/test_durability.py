@@ -1,7 +1,5 @@
 """Settings and replication clients that weaken durability have no effect or are reported."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import patch

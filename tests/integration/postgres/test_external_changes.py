@@ -1,7 +1,5 @@
 """One server that is started, promoted or reconfigured without its agent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

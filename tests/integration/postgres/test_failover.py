@@ -1,7 +1,5 @@
 """Detaching standbys, promoting behind the barrier, and following timeline switches on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Health samples of real servers, evaluated by the checks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """The server's environment variables, locale and listening addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

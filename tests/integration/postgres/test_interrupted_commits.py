@@ -1,7 +1,5 @@
 """A commit whose wait for synchronous replication is interrupted is not acknowledged through the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The inventory of the fixture database."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.conninfo import make_conninfo
 

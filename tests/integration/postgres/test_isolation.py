@@ -1,7 +1,5 @@
 """Isolation through pg_hba.conf, which admits only the agent, replication and the investigator role."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

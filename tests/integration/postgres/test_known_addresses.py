@@ -1,7 +1,5 @@
 """Replication from a host whose name only the agent has resolved."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from typing import Any

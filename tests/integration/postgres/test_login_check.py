@@ -1,7 +1,5 @@
 """The outcomes of test logins and failed starts on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The agent ends the sessions of a lost proxy, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Admission of peers in other subnets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The documented pgaudit set-up, with the real extension."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.cluster_config import ClusterConfig

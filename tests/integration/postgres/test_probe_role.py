@@ -1,7 +1,5 @@
 """The privileges with which the agent observes its server."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

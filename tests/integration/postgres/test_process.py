@@ -1,7 +1,5 @@
 """Starting, adopting, monitoring and killing the postmaster and its children."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Rehearsals of logins, of a server's start and of its agreement with another, on real servers."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 

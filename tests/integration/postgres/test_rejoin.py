@@ -1,7 +1,5 @@
 """Finding the end of WAL, rewinding and cloning on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rejoin pitfalls from docs/internals/rejoin.md. Each is reproduced on PostgreSQL, then shown to be avoided."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Restoring login for Holdfast's roles, using the passwords in its password files."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

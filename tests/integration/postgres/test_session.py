@@ -1,7 +1,5 @@
 """Timeouts and cancellation in the agent's persistent superuser session."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

@@ -1,7 +1,5 @@
 """Reading the end of WAL from the shutdown checkpoint, which must yield either the exact LSN or no result."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

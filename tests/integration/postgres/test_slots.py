@@ -1,7 +1,5 @@
 """Per-node replication slots, which retain WAL and limit each standby to one connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

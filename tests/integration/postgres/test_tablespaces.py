@@ -1,7 +1,5 @@
 """Starting a server whose tablespace directories are missing."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An election waits for a child of the postmaster that has no title yet, unless that child serves a client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

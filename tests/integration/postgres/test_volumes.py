@@ -1,7 +1,5 @@
 """Clone and rewind with separate WAL and tablespace directories, mount points and the operator's files."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

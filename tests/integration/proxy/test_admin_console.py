@@ -1,7 +1,5 @@
 """Admin console: comparison with a real PgBouncer, and use from common clients."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

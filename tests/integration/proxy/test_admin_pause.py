@@ -1,7 +1,5 @@
 """PAUSE, RESUME, KILL, DISABLE and RECONNECT with active clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

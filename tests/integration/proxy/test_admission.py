@@ -1,7 +1,5 @@
 """Admission control: limits, traffic classes, rejections, and the ramp after a promotion."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Authentication of users that are not in the users file (auth_query)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -124,7 +122,7 @@ async def test_role_changes_apply_immediately_without_cache(cluster: Cluster, co
         if password is None:
             assert "password authentication failed" in await login_error(cluster, **OTHER | {"password": "third"})
         else:
-            async with await cluster.connect(**OTHER | {"password": password}) as client:
+            async with await cluster.connect(**{**OTHER, "password": password}) as client:
                 assert await fetch(client, "select current_user") == "other"
 
 
@@ -140,7 +138,7 @@ async def test_session_must_reconnect_after_password_change(cluster: Cluster, co
             await former.execute("select 1")
         (log_entry,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
         assert "reconnect" in log_entry["fix"]
-        async with await cluster.connect(**OTHER | {"password": "second"}) as newer:
+        async with await cluster.connect(**{**OTHER, "password": "second"}) as newer:
             assert await fetch(newer, "select 1") == 1
         assert await fetch(idle, "select 1") == 1
 

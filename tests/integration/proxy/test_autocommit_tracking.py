@@ -1,7 +1,5 @@
 """Writes outside a block get a commit token, and the response of a direct connection, message for message."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Many narrow rows in both directions: the results, and the number of frames that the proxy handles."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -1,7 +1,5 @@
 """The share and the measurement of a canary's reads."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

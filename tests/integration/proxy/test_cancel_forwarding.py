@@ -1,7 +1,5 @@
 """Cancel requests that arrive at a proxy other than their session's."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """The process ID and the secret that a client receives at login."""
 
-from __future__ import annotations
-
 import asyncio
 
 import psycopg

@@ -1,7 +1,5 @@
 """Catalog checks that the agent answers: they send no statements, and find what the proxy's own would."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

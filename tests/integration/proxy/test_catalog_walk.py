@@ -1,7 +1,5 @@
 """The lists of the catalog walk, compared with the catalogs of real servers."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

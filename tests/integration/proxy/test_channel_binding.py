@@ -1,7 +1,5 @@
 """SCRAM channel binding on client and server connections."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import Any

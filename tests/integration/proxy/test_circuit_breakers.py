@@ -1,7 +1,5 @@
 """Per-server circuit breakers: single probes, held clients, rerouted reads and recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Separate connection pools and wait timeouts for each traffic class."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

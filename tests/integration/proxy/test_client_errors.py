@@ -1,7 +1,5 @@
 """The counts of the errors that clients receive."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """Common clients and drivers on both proxy ports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

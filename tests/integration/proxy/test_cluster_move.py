@@ -1,7 +1,5 @@
 """The move of a proxy's clients to another cluster and back."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator

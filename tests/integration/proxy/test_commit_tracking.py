@@ -1,7 +1,5 @@
 """Commit tracking on a real server, which must be invisible and must not make a commit fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Several proxies whose pools together are larger than the server's connection limit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Errors that clients receive when their server connection is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

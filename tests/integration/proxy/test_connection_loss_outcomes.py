@@ -1,7 +1,5 @@
 """Classification of lost connections, checked against PostgreSQL at every message boundary of a response."""
 
-from __future__ import annotations
-
 import random
 import socket
 from collections import Counter

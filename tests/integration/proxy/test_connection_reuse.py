@@ -1,7 +1,5 @@
 """Reuse of server connections in session pooling, compared with new direct connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, suppress
@@ -109,7 +107,7 @@ class Application:
         self.proxy = proxy
 
     async def connect(self, **options: Any) -> psycopg.AsyncConnection[tuple[Any, ...]]:
-        return await self._cluster.connect(**NEWCOMER | {"dbname": "shop"} | options)
+        return await self._cluster.connect(**{**NEWCOMER, "dbname": "shop", **options})
 
     async def settle(self) -> None:
         kept = self.proxy.endpoints[EndpointKind.WRITE].pools.reuse

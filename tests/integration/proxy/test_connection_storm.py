@@ -1,7 +1,5 @@
 """Clients of the `connection-storm` drill, against a real proxy and server."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from contextlib import closing

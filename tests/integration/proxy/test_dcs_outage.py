@@ -1,7 +1,5 @@
 """Findings about a proxy that has lost the DCS, or waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

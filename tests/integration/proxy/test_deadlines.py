@@ -1,7 +1,5 @@
 """Time limits enforced by the proxy. The servers have no agents, which would normally act first."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """TLS on client and server connections."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A client that ends its input at any point of a pipeline gets what it would get on a direct connection."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

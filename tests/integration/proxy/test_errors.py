@@ -1,7 +1,5 @@
 """Errors and notices of PostgreSQL: the proxy passes on what a direct connection receives."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proxy.endpoint.endpoint import EndpointKind

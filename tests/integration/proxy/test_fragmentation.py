@@ -1,7 +1,5 @@
 """Real sessions in which every write is split in two, at each byte offset in turn."""
 
-from __future__ import annotations
-
 import asyncio
 
 import psycopg

@@ -1,7 +1,5 @@
 """Scheduling of full garbage collections during idle periods."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """The contract of the model server behind the generated sessions: PostgreSQL answers the same messages alike."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Holding statements while no primary is available."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

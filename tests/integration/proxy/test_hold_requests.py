@@ -1,7 +1,5 @@
 """Holds that a command requests, and prepared statements after an announced change of result types."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator

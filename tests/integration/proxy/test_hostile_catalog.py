@@ -1,7 +1,5 @@
 """Objects that the proxy cannot examine count as stateful, and do not keep it from examining the others."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Attempts of an ordinary role to disturb the logins, statements and commits of another one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Events that record the impact on clients: held statements, wait times and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """The keepalives with which a server notices the loss of a proxy's host."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.proxy.cluster import Cluster, fetch

@@ -3,8 +3,6 @@
 The client runs in the proxy's event loop, so a period that the proxy counts lies within one that the client measures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """Restoration of LISTEN registrations after the loss of a server."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

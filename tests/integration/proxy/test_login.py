@@ -1,7 +1,5 @@
 """Startup, authentication and invalid client input."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import struct

@@ -1,7 +1,5 @@
 """Logins with certificates, LDAP and MD5, compared with direct connections under the same rules."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Messages that the session sees only as stand-ins have the effects that they have on a direct connection."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.pgwire import messages as m

@@ -1,7 +1,5 @@
 """Attribution of transactions interrupted by the loss of a primary."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Memory and task overhead of idle and waiting clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """Proxy metrics under real traffic."""
 
-from __future__ import annotations
-
 import gc
 
 import psycopg

@@ -1,7 +1,5 @@
 """The catalog check that precedes a replay or the retry of a read, against real outside effects."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The proxy's own SQL depends neither on the client's privileges and settings, nor on the size of the schema."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

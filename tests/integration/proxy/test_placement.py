@@ -1,7 +1,5 @@
 """Tokens and exported snapshots on the read-only port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Transaction pooling with more clients than server connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

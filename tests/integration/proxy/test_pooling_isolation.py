@@ -1,7 +1,5 @@
 """Isolation between clients that share pooled connections."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Direct TLS negotiation and the PROXY protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

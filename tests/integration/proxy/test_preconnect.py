@@ -1,7 +1,5 @@
 """Connections opened to the candidate during promotion, on behalf of held sessions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Warnings in `holdfast status` about exhausted pools and rejected statements."""
 
-from __future__ import annotations
-
 import asyncio
 
 import psycopg

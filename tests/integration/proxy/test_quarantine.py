@@ -1,7 +1,5 @@
 """Quarantine of queries that may have crashed a server."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

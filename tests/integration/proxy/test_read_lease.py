@@ -1,7 +1,5 @@
 """Read lease: the proxy returns a primary's results only while no other primary can exist."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

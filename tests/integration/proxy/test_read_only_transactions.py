@@ -1,7 +1,5 @@
 """Routing of read-only transactions to standbys with ``route=auto``."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Retry of reads after the loss of a server connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Routing of reads from the read-write port to standbys, with read-your-writes consistency."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

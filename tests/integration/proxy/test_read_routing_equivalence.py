@@ -1,7 +1,5 @@
 """Differential test of sessions with and without read routing."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """The physical replication connection of the other region's relay, with the default HBA rules and role lookup."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The conditions that the retry of a read and the replay of a transaction have in common."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Replication connections through the proxy, with a primary, two synchronous standbys and the agent's route."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

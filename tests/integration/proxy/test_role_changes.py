@@ -1,7 +1,5 @@
 """Logins and sessions after a change of their role or database, compared with direct connections."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -167,7 +165,7 @@ async def test_costly_secret_of_a_role_is_not_hashed_on_the_event_loop(
     monkeypatch.setattr(users, "derive_keys", derive)
     await site.start()
     with suppress(psycopg.OperationalError):
-        await (await site.cluster.connect(**SAM | {"password": password})).close()
+        await (await site.cluster.connect(**{**SAM, "password": password})).close()
     assert threading.current_thread() not in threads
     assert site.source != "users_file" or (len(threads) == 1 and await site.observe())
 

@@ -1,7 +1,5 @@
 """Lookup of roles and HBA rules through the agents."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
@@ -315,7 +313,7 @@ async def test_cached_replication_login_cannot_use_the_keys_of_another_client(
     with patch.object(agent.reader, "read", side_effect=web.HTTPServiceUnavailable):
         await (await cluster.connect(replication=mode, **NEWCOMER)).close()
     agent.server.query("alter role newcomer password 'second'")
-    async with await cluster.connect(**NEWCOMER | {"password": "second"}):
+    async with await cluster.connect(**{**NEWCOMER, "password": "second"}):
         await cluster.record(agent.server, NodeState.PRIMARY, 1)  # with an agent URL that refuses connections
         await agent.publish("n2", NodeState.STANDBY)
         await until(lambda: cluster.proxy is not None and len(cluster.proxy.routing.list_servers()) == 2)
@@ -325,7 +323,7 @@ async def test_cached_replication_login_cannot_use_the_keys_of_another_client(
 
 
 async def test_console_admits_a_cached_administrator_through_a_standby(agent: AgentRoute, cluster: Cluster) -> None:
-    console = NEWCOMER | {"dbname": "pgbouncer"}
+    console: dict[str, Any] = NEWCOMER | {"dbname": "pgbouncer"}
     proxy = await agent.start_proxy(admin_users=("newcomer",))
     await log_in(cluster, **NEWCOMER)
     await agent.publish("n2", NodeState.STANDBY)

@@ -1,7 +1,5 @@
 """Selection of servers by cluster state and epoch."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

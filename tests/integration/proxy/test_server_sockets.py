@@ -1,7 +1,5 @@
 """Unix socket connections to a server on the same host, compared with direct logins over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Sessions without work in progress that change their backend, compared with direct connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Session state that the text of a statement does not show: kept or reported, and never given to another client."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Prepared statements after schema changes: the proxy answers as a direct connection does."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.pgwire import messages as m

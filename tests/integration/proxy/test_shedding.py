@@ -1,7 +1,5 @@
 """The minimum times for shedding and the ramp after a failover, and classes that prefer standbys."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """A proxy that shuts down lets open transactions finish, and leaves its ports to the next process."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import cast

@@ -1,7 +1,5 @@
 """A server that needs longer than the proxy's timeouts is still used."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

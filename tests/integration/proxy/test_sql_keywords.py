@@ -1,7 +1,5 @@
 """The proxy's assumptions about SQL syntax, checked against PostgreSQL."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.readonly import KEYWORDS, TYPES

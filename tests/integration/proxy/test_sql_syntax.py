@@ -1,7 +1,5 @@
 """The proxy's reading of SQL with each client encoding and string syntax, checked against PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

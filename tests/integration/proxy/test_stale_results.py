@@ -1,7 +1,5 @@
 """Cached results for reads that accept stale data while the database is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The proxy of a standby or fenced region. Both regions have a node called ``n1``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A client never continues unawares after lost or rejected work: its session ends, unless it has opted in."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Closing of unused server connections when a switchover is announced."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

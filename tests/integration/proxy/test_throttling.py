@@ -1,7 +1,5 @@
 """Throttling in sessions. A table lock keeps the query running, and the test supplies the samples of the load."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Spans as an OTLP/HTTP receiver gets them from a proxy with real traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

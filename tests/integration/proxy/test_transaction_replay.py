@@ -1,7 +1,5 @@
 """Transaction replay with real servers. One failover interrupts many sessions, each in a different state."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """Short messages that are costly for the proxy delay no other session, and dividing their work changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Limits of the proxy on connections that have not authenticated."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sampling of WAL positions through the agents, and without them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The health of a proxy that has no HTTP port."""
 
-from __future__ import annotations
-
 import socket
 from unittest.mock import Mock
 

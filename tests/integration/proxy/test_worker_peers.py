@@ -1,7 +1,5 @@
 """Cancel requests and the server's connection limit, with workers as real processes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import psycopg

@@ -1,7 +1,5 @@
 """Several worker processes as one proxy service."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -66,7 +64,7 @@ async def measure_concurrency(clients: list[Connection]) -> int:
         while min(map(len, intervals)) < 5:
             own.append(await fetch(client, TIMED))
 
-    await asyncio.gather(*map(run, clients, intervals))
+    await asyncio.gather(*map(run, clients, intervals, strict=False))
     changes = sorted(change for own in intervals for start, end in own for change in ((start, 1), (end, -1)))
     return max(accumulate(step for _, step in changes))
 

@@ -1,7 +1,5 @@
 """Delayed and rejected writes. The test supplies the restriction in place of the primary's agent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

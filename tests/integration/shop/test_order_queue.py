@@ -1,7 +1,5 @@
 """The shop's order queue, on one Valkey or Redis server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 

@@ -1,7 +1,5 @@
 """The archive of the shop's retention job, on one server."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

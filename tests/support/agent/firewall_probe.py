@@ -1,7 +1,5 @@
 """Script that exercises nftables isolation in a network namespace and prints JSON. Run by test_firewall.py."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Fake S3 server that verifies signatures and checksums, and can be made to fail."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -1,7 +1,5 @@
 """An HTTP server for single routes of an agent, with a cluster client that knows its address."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

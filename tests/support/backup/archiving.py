@@ -1,7 +1,5 @@
 """Real archivers and servers, with the test in place of the HA loop and without a DCS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Helpers for tests of ``holdfast backup`` on a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Shell commands that use PostgreSQL and pgBackRest as an operator would without Holdfast."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

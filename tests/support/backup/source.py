@@ -1,7 +1,5 @@
 """A real primary and its repository, without an agent."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

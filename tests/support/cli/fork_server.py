@@ -4,8 +4,6 @@ Imports take about a second, and the tests run hundreds of commands. The script'
 datagram on it requests one command and carries descriptors for stdout, stderr and the exit status.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

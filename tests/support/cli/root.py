@@ -1,7 +1,5 @@
 """Checks that root's commands distrust the files of the user postgres."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

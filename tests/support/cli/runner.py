@@ -1,7 +1,5 @@
 """Running the ``holdfast`` command as a separate process."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """The five driver variants behind one asynchronous interface, and a relay that interferes with statements."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

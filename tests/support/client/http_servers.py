@@ -1,7 +1,5 @@
 """One small application behind the middleware on uvicorn and wsgiref: ``python -m ... DSN``. Prints their ports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """A cluster client on an in-memory DCS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from holdfast.api.client import ClusterClient

@@ -1,7 +1,5 @@
 """Test harnesses for the DCS: etcd processes, fault injection and watch collectors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

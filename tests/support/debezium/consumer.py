@@ -1,7 +1,5 @@
 """Debezium's PostgreSQL connector with the documented settings. The tests never restart it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

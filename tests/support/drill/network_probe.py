@@ -1,7 +1,5 @@
 """Script that exercises the drill network in a namespace and prints JSON. Run by test_network.py."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

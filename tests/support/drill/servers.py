@@ -1,7 +1,5 @@
 """Real PostgreSQL servers and a scripted failover, for testing the drills without Holdfast agents."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Running ``holdfast apply`` on a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The web console in headless Chromium, with checks that apply to every test."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """A local cluster per PostgreSQL version and test module. Each test starts with the cluster healthy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -144,13 +142,13 @@ async def connect(dsn: str) -> psycopg.AsyncConnection[tuple[object, ...]]:
     return await ClosableConnection.connect(dsn, autocommit=True)
 
 
-async def watch(cluster: LocalCluster, prefix: str) -> AsyncGenerator[WatchEvent, None]:
+async def watch(cluster: LocalCluster, prefix: str) -> AsyncGenerator[WatchEvent]:
     """Yield the changes under a DCS prefix."""
     async for change in cluster.dcs().watch(prefix):
         yield change
 
 
-async def watch_cluster_state(cluster: LocalCluster) -> AsyncGenerator[ClusterState, None]:
+async def watch_cluster_state(cluster: LocalCluster) -> AsyncGenerator[ClusterState]:
     """Yield the current cluster state and every later version."""
     async for change in watch(cluster, DcsKeys(cluster.name).cluster_state):
         entries = change.snapshot.entries if isinstance(change, WatchResync) else ()

@@ -1,7 +1,5 @@
 """Faults in PostgreSQL processes, and waits for the resulting health status."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Restarting, killing and reconfiguring the processes of a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

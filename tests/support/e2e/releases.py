@@ -1,7 +1,5 @@
 """A local cluster whose processes run different versions of Holdfast, with this version's dependencies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Clusters with a given policy, forced failovers, and waits for their state."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

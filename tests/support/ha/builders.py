@@ -1,7 +1,5 @@
 """Builders of valid HA inputs, with defaults that tests override."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.config.timeouts import Timeouts

@@ -1,7 +1,5 @@
 """Components for tests of the fault tolerance."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from holdfast.api.proxy_status import ProxyResponse

@@ -1,7 +1,5 @@
 """Event logs of clusters that failed over."""
 
-from __future__ import annotations
-
 from pydantic import JsonValue
 
 from holdfast.core.model.event import Event

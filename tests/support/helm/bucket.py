@@ -1,7 +1,5 @@
 """A program that serves S3 to pods from a directory. It prints its settings, and runs until its input ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """A program that signs in to a forwarded console with the manual's files, and waits until it shows the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A release of the chart on a real Kubernetes, and verified writes to it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ A transaction inserts two rows with one ID. Each line is JSON: the ID, the monot
 the step that failed with its error. No transaction is retried.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

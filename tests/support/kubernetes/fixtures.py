@@ -1,7 +1,5 @@
 """The fixture ``kubernetes``. A module that uses it needs a timeout that allows for building the image."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The image for tests, on a base from debootstrap: ``python -m tests.support.kubernetes.image OUTPUT_DIR``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 ``python -m tests.support.kubernetes.node DIR [ARCHIVE...]`` runs one with these images until it is interrupted.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

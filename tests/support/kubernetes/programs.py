@@ -1,7 +1,5 @@
 """The programs and privileges that the node needs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

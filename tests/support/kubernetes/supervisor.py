@@ -3,8 +3,6 @@
 It is separate from the test process, so that it also cleans up after that process has been killed.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

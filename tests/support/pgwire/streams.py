@@ -1,7 +1,5 @@
 """Fragmentation of byte streams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 

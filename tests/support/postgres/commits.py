@@ -1,7 +1,5 @@
 """Helpers that commit rows in separate sessions and observe the wait for synchronous replication."""
 
-from __future__ import annotations
-
 import asyncio
 
 from holdfast.core.model.cluster_state import Member, Quorum

@@ -3,8 +3,6 @@
 Each contract starts with three healthy servers and must leave them healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

@@ -1,7 +1,5 @@
 """TCP relay that delays a standby's feedback, even beyond the standby's disconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

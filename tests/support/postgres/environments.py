@@ -3,8 +3,6 @@
 An environment has three servers, a, b and c, and tracks the leader and the epoch from one contract to the next.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine

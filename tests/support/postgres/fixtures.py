@@ -1,7 +1,5 @@
 """Fixtures that provide a `Lab` for the oldest and the newest installed PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator

@@ -3,8 +3,6 @@
 All of the owner's code calls ``trap()``, which tries to leave its role and then to run a shell command.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real PostgreSQL servers in a temporary directory, for integration tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Contract environment that runs on the simulator's PostgreSQL model."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Contract environment that runs on real PostgreSQL servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Generation and execution of recovery scripts for the servers of a `Lab`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

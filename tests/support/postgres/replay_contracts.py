@@ -1,7 +1,5 @@
 """Contracts for a standby whose replay is paused or lags behind the WAL it has received."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A schema in which every kind of user-defined object writes ``session_user`` to the server log."""
 
-from __future__ import annotations
-
 import re
 
 OWNER = "author"

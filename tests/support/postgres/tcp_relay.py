@@ -1,7 +1,5 @@
 """TCP relay that can break connections so that only the client notices."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Fixtures for the conversion of servers from the oldest installed version to the newest."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

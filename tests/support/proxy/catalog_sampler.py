@@ -1,7 +1,5 @@
 """The agent's reader of catalogs, for a server that has no agent."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

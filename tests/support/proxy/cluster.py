@@ -1,7 +1,5 @@
 """Test cluster for the proxy: servers, an in-memory DCS that the test writes, and a running proxy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

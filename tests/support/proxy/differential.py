@@ -1,7 +1,5 @@
 """A primary with two standbys, and a protocol-level client to compare the proxy with a direct connection."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Iterator
@@ -59,7 +57,7 @@ class RawClient:
             while not response or response[-1][0] != "Z":
                 try:
                     head = await self.reader.readexactly(5)
-                except (asyncio.IncompleteReadError, ConnectionResetError):
+                except asyncio.IncompleteReadError, ConnectionResetError:
                     return [*response, ("closed", None)]
                 body: Any = await self.reader.readexactly(int.from_bytes(head[1:]) - 4)
                 if head[0] == m.ERROR:

@@ -1,7 +1,5 @@
 """Fake PostgreSQL backend that derives its responses from the requests and needs no socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

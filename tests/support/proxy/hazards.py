@@ -1,7 +1,5 @@
 """The result of a `HazardsBuilder`, without an event loop."""
 
-from __future__ import annotations
-
 from holdfast.proxy.protocol.stateful_objects import Hazards, HazardsBuilder
 
 

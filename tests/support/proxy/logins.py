@@ -1,7 +1,5 @@
 """Servers with TLS, their agents' login routes, a company CA and a directory, for comparisons of logins."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import shutil

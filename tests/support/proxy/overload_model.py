@@ -1,7 +1,5 @@
 """A deterministic model of a server under the real `Throttle`: equal sharing of CPUs, row locks, sleeps and a pool."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

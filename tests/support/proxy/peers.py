@@ -1,7 +1,5 @@
 """Several proxies of one cluster in the test's process, with mutual TLS between them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """A real PgBouncer process, for comparing admin console responses."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """An asyncio protocol that records the callbacks of its transport."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A `SessionHarness` whose session uses transaction replay, in a cluster that can fail over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

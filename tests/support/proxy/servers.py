@@ -1,7 +1,5 @@
 """Real PostgreSQL servers without agents, for proxy tests."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

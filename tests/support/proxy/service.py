@@ -1,7 +1,5 @@
 """A proxy with several workers, run as real processes on etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

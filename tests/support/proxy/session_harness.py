@@ -3,8 +3,6 @@
 Its behavior depends only on the events applied to it, so two runs can be compared event by event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Fixtures and helpers for read routing tests."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

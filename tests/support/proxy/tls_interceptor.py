@@ -1,7 +1,5 @@
 """A man in the middle that terminates TLS and re-encrypts the traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Temporary directory for clusters, removed after the test together with the processes that use it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A supervisor that runs small stub processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Fixture that silences simulated agents and defers garbage collection to the end of each test."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

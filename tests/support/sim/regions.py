@@ -4,8 +4,6 @@ The agents are real. Each region has three nodes, its own DCS and one proxy. The
 the primary's WAL up to the quorum LSN, and that stops while its region has no primary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Mapping

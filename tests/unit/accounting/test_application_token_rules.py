@@ -1,7 +1,5 @@
 """Transaction outcomes by application token."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

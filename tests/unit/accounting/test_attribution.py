@@ -1,7 +1,5 @@
 """Attribution of interrupted transactions to clients, from the proxies' events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from holdfast.accounting.attribution import attribute_transactions, filter_in_doubt

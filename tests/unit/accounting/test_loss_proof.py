@@ -1,7 +1,5 @@
 """Proof that a failover lost no acknowledged commit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

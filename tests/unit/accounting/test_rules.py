@@ -1,7 +1,5 @@
 """Transaction outcomes by XID, across failovers and XID reuse."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The executor's record of its running job."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The services that a new background process creates."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

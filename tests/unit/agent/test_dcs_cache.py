@@ -1,7 +1,5 @@
 """The agent's cache of the DCS, and compare-and-swap updates of the cluster state."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -321,7 +319,7 @@ async def test_event_log_retries_in_order_after_dcs_outage(dcs: MemoryDcs, backe
     written = 0
     async with (
         asyncio.timeout(60),
-        contextlib.aclosing(cast("AsyncGenerator[WatchEvent, None]", dcs.watch(KEYS.events))) as watch,
+        contextlib.aclosing(cast("AsyncGenerator[WatchEvent]", dcs.watch(KEYS.events))) as watch,
     ):
         async for change in watch:
             written += len(change.snapshot.entries) if isinstance(change, WatchResync) else isinstance(change, KeyPut)

@@ -1,7 +1,5 @@
 """The events that the durability monitor records."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Conditions under which ``fencing.command`` and ``isolation.command`` run."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

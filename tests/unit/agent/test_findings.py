@@ -1,7 +1,5 @@
 """Recording and clearing of health findings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.agent.findings import HealthFindings

@@ -1,7 +1,5 @@
 """The health monitor's stall, CPU and load trackers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.agent.health_monitor import ACTIVITY_WINDOW_SIZE, CpuBusyTracker, LoadTracker, StallTracker

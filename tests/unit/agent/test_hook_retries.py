@@ -1,7 +1,5 @@
 """Repetition of ``hooks.on_role_change``, and the verification of webhooks."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Access rules and availability of the agent's HTTP API, tested on a witness, which serves the same routes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

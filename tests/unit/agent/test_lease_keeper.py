@@ -1,7 +1,5 @@
 """Acquisition and renewal of the leader lease."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The pauses between test logins that crash the server."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """The primary's response to a request to remove a node that is not a member."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

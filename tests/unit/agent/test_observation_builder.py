@@ -1,7 +1,5 @@
 """State that the observer keeps between polls."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Operator requests to agents with a stale DCS cache, and concurrent requests."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from dataclasses import replace

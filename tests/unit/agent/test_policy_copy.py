@@ -1,7 +1,5 @@
 """The agent's copy of the policy."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """New-connection probes of a slow and of a hung primary."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

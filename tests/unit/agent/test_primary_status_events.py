@@ -1,7 +1,5 @@
 """Recording of health status changes in the event log."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

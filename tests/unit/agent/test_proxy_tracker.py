@@ -1,7 +1,5 @@
 """Recognition of lost proxies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Publication of a node's leased record and of its permanent address record."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -34,7 +32,7 @@ async def read(dcs: MemoryDcs, key: str) -> NodeRecord | None:
 
 
 async def until_written(dcs: MemoryDcs, key: str, record: NodeRecord) -> None:
-    changes = cast("AsyncGenerator[WatchEvent, None]", dcs.watch(key))
+    changes = cast("AsyncGenerator[WatchEvent]", dcs.watch(key))
     async with asyncio.timeout(60), contextlib.aclosing(changes):
         async for change in changes:
             entries = change.snapshot.entries if isinstance(change, WatchResync) else ()

@@ -1,7 +1,5 @@
 """The relay's agent passes a switchover of the other region on to its proxies, and then confirms it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The wait for the other region's archive in a request to promote a region."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

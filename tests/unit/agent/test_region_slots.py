@@ -1,7 +1,5 @@
 """The replication slots of a fenced region."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Agent startup."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Secrets in settings appear in no dump, error message or event."""
 
-from __future__ import annotations
-
 import base64
 import pickle
 

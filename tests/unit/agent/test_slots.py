@@ -1,7 +1,5 @@
 """The creation and advancing of replication slots, and the termination of stale WAL senders."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Execution of a scheduled switchover."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import cast

@@ -1,7 +1,5 @@
 """The kernel watchdog protocol, tested on a FIFO: a write resets the timer, and "V" before closing disarms it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

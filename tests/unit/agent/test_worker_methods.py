@@ -1,7 +1,5 @@
 """The methods that commands may call in a worker. Tests with a stand-in for the worker cannot notice an omission."""
 
-from __future__ import annotations
-
 import inspect
 
 from holdfast.agent.worker import ALLOWED_METHODS

@@ -1,7 +1,5 @@
 """The version prefix of the HTTP API, the refusal of other versions, and the OpenAPI description."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The client's view of a cluster's health."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Discovery of a cluster's processes from the DCS and from agents."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Downloads of evidence from an agent."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The timeout of commands that wait for nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import cast

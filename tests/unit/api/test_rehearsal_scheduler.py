@@ -1,7 +1,5 @@
 """The pace of rehearsals, and the failures that are reported."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands wait for an agent that is slow, and report "unknown" about one that does not respond."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The table that compares Holdfast with Patroni."""
 
-from __future__ import annotations
-
 from comparison_table import (
     FAULTS,
     PAGE,

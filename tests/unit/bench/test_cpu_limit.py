@@ -1,7 +1,5 @@
 """The choice of the control group under which the benchmark of workers creates its own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

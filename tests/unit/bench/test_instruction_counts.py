@@ -1,7 +1,5 @@
 """The record of the proxy's instruction counts, and their comparison."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Order of the proxy benchmark's runs, and discovery of the poolers to compare."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import peers

@@ -1,7 +1,5 @@
 """Statistics and JSON output of the proxy benchmark."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

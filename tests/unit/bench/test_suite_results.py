@@ -1,7 +1,5 @@
 """Reading and comparing the results of PostgreSQL's own suites."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

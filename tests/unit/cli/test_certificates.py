@@ -1,7 +1,5 @@
 """``holdfast cluster certificates``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Selection of the cluster that a command acts on."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

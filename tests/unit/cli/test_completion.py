@@ -1,7 +1,5 @@
 """Shell completion, as docs/admin/operations.md sets it up."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

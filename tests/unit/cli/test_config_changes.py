@@ -1,7 +1,5 @@
 """Warnings, results and hints of ``holdfast config`` and ``holdfast restart``."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """The libraries that each resident process loads, which make up most of its memory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

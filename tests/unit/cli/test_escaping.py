@@ -1,7 +1,5 @@
 """Escaping of user-controlled names in command output."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.cli.output import echo

@@ -1,7 +1,5 @@
 """The meaning of --json and --output is the same for every command."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

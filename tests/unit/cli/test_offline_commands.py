@@ -1,7 +1,5 @@
 """Commands that need no running cluster, and exit statuses."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

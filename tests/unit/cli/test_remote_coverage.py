@@ -1,7 +1,5 @@
 """Every command is either run from another machine by the tutorial's test, or listed as local."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

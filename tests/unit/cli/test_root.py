@@ -1,7 +1,5 @@
 """Attempts of the user postgres to obtain root's privileges or files through root's commands."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Text output of `holdfast status`."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 

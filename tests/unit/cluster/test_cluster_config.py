@@ -1,7 +1,5 @@
 """The checks that precede a change of the cluster-wide configuration."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

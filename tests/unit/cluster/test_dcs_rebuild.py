@@ -1,7 +1,5 @@
 """The policy after a rebuild of the cluster state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock, patch

@@ -1,7 +1,5 @@
 """The conditions under which a requested failover changes nothing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 

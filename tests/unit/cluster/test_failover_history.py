@@ -1,7 +1,5 @@
 """Reconstruction of failovers from the event log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The overall health of a cluster, given the reports of its voters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The names that `holdfast node remove` and `reinit` accept, and the alarms that end their wait."""
 
-from __future__ import annotations
-
 from typing import cast
 from unittest.mock import AsyncMock, MagicMock
 

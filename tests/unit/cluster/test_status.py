@@ -1,7 +1,5 @@
 """Descriptions of fault tolerance and durability in the cluster status."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

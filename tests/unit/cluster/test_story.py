@@ -1,7 +1,5 @@
 """The story with which the status begins."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Parsing of the time of a scheduled switchover."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta, timezone
 

@@ -1,7 +1,5 @@
 """The fields that features add to the agent's file, to `[timeouts]` and to the policy."""
 
-from __future__ import annotations
-
 import pickle
 from collections import Counter
 from types import SimpleNamespace
@@ -70,13 +68,13 @@ def test_completed_model_can_be_pickled(value: Extensible) -> None:
 
 @pytest.mark.parametrize("model", [Policy, Timeouts])
 def test_no_feature_hides_a_field_or_a_validator(model: type[Extensible]) -> None:
-    names = Counter(name for base in model.__bases__ for name in {*vars(base), *vars(base)["__annotations__"]})
+    names = Counter(name for base in model.__bases__ for name in {*vars(base), *base.__annotations__})
     repeated = {name for name, count in names.items() if count > 1 and not name.startswith("__")}
     assert repeated <= {*vars(Extensible)}
 
 
 def test_no_feature_hides_a_section() -> None:
     sections = [item for feature in list_feature_settings() for item in feature.sections.items()]
-    names = [*vars(NodeSettings.__bases__[0])["__annotations__"], *(name for name, _ in sections)]
+    names = [*NodeSettings.__bases__[0].__annotations__, *(name for name, _ in sections)]
     assert sorted(names) == sorted(NodeSettings.model_fields)
     assert len({kind for _, kind in sections}) == len(sections)

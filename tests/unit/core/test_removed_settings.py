@@ -1,7 +1,5 @@
 """Records, files and commands that still contain what version 0.3.0 had for prewarming and for sockets."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

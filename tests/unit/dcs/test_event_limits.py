@@ -1,7 +1,5 @@
 """No event, and no number of events, keeps an operator's action out of the audit trail."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Causal ordering by the hybrid logical clock under clock skew."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -1,7 +1,5 @@
 """The publication of a record that expires with its process."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

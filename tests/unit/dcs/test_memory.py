@@ -1,7 +1,5 @@
 """Fault injection and clock control of the in-memory DCS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -1,7 +1,5 @@
 """Selection of the election participant to promote."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.config.policy import Durability, NodeTags, Policy

@@ -1,7 +1,5 @@
 """Grouping of findings by their cause."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Rebuilding the cluster state from the agents' reports."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

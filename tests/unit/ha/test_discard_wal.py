@@ -1,7 +1,5 @@
 """Discarding divergent WAL for a candidate, allowed only if enough other election participants remain."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

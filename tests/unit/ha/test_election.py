@@ -1,7 +1,5 @@
 """Coordination of elections by the voters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

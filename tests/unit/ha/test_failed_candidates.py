@@ -1,7 +1,5 @@
 """Elections after a candidate has failed."""
 
-from __future__ import annotations
-
 from itertools import combinations, permutations, product
 
 import pytest

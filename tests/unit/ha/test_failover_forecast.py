@@ -1,7 +1,5 @@
 """Forecast of the consequences of losing a node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode

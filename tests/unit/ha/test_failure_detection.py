@@ -1,7 +1,5 @@
 """Assessment of the primary's health from the collected evidence."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

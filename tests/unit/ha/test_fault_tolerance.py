@@ -1,7 +1,5 @@
 """The hosts of ``init --vip`` with a hidden fault: what is reported, and which hosts must then not fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Announcements to a primary that commits alone."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.model.cluster_state import NO_QUORUM, NodeChange, NodeOperation

@@ -1,7 +1,5 @@
 """Health checks over series of samples, and the effect of their findings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

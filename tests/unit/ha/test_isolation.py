@@ -1,7 +1,5 @@
 """Isolation of a former primary, which must never block a node that the cluster may need."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Plans of ``holdfast failover``, the rules that apply to a forced epoch, and the choice of etcd members."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

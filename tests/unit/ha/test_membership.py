@@ -1,7 +1,5 @@
 """Requests to add, remove and reinitialize nodes, and the behavior of a node that is not a member."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Diagnosis of why a cluster is unavailable and which nodes are missing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

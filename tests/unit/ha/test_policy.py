@@ -1,7 +1,5 @@
 """Policy validation and changes, and the rules for leader leases."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy

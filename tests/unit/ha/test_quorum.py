@@ -1,7 +1,5 @@
 """Quorum arithmetic, checked by exhaustive enumeration."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import chain, combinations
 

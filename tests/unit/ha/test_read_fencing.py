@@ -1,7 +1,5 @@
 """Fencing of reads on the old leader before a candidate starts to serve."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules for a pair of regions. Region ``home`` owns the odd terms and epochs, and ``dr`` the even ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

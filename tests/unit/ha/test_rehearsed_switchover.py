@@ -1,7 +1,5 @@
 """The effect of failed rehearsals on the target of a switchover."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.etcd_facts import EtcdMember

@@ -1,7 +1,5 @@
 """Back-off of ineffective repairs, and the rules for servers that were changed outside Holdfast."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.config.policy import DEFAULT_POLICY

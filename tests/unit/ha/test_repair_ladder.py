@@ -1,7 +1,5 @@
 """The timing of a standby's repairs. tests/sim/test_repairs.py covers the cooperation of the nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

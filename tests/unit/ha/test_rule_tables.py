@@ -1,7 +1,5 @@
 """Consistency of the documentation with the rule tables."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

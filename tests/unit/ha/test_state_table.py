@@ -1,7 +1,5 @@
 """The state table: every pair of observed state and goal state, and the observations that lead to them."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """Selection of the switchover target and the reasons for refusing one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.ha.observation import Observation

@@ -1,7 +1,5 @@
 """The leader's management of the synchronous standbys and of its lease."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.config.policy import Durability, Policy

@@ -1,7 +1,5 @@
 """Verification of a restarted node's WAL while the primary or the members change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

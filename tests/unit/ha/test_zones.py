@@ -1,7 +1,5 @@
 """Zone-related validation, findings and forecasts."""
 
-from __future__ import annotations
-
 from holdfast.core.config.policy import Durability, NodeTags, Policy
 from holdfast.core.model.cluster_state import ClusterState, Quorum
 from holdfast.core.model.server_view import ServerStatus

@@ -1,7 +1,5 @@
 """The options that initdb receives."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

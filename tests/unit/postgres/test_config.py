@@ -1,7 +1,5 @@
 """Generation and validation of PostgreSQL configuration files."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import product

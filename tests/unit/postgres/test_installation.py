@@ -1,7 +1,5 @@
 """Selection of the PostgreSQL installation and its operating system user."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

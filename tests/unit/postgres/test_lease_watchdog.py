@@ -1,7 +1,5 @@
 """The watchdog process that kills PostgreSQL when the lease expires."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

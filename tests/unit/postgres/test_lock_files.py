@@ -1,7 +1,5 @@
 """Lock files that an earlier boot has left behind."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The order of the server's log files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

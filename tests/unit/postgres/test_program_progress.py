@@ -1,7 +1,5 @@
 """A program is stopped if, and only if, it makes no progress."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The quorum LSN while ``synchronous_standby_names`` changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.postgres.config import BARRIER

@@ -1,7 +1,5 @@
 """Redaction of passwords in configuration files and statements."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Removal of recycled WAL segments before a promotion."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The conditions under which syncfs may replace an fsync of each file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Timeline history files, placeholder files, and the timeline of an LSN."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A directory that cannot be listed does not count as empty."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

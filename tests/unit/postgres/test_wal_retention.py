@@ -1,7 +1,5 @@
 """The LSN from which a primary retains WAL for its own rewind."""
 
-from __future__ import annotations
-
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.retention import CheckpointTracker
 

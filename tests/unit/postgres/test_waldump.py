@@ -1,7 +1,5 @@
 """Parsing of pg_waldump output in the formats of old and new PostgreSQL versions."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.accounting.token_queries import parse_committed_xids

@@ -1,7 +1,5 @@
 """The division of pg_waldump's output into records."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

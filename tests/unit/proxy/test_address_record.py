@@ -1,7 +1,5 @@
 """The client count in a proxy's DCS record."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from holdfast.core.model.topology import ProxyRecord

@@ -1,7 +1,5 @@
 """The cost of a proxy's requests to the agents, of which a cluster with many sidecars has many."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from unittest.mock import Mock

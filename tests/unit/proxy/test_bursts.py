@@ -1,7 +1,5 @@
 """Progress of burst queues. No timer fires, because the tests never yield to the event loop."""
 
-from __future__ import annotations
-
 from holdfast.proxy.admission.admission_base import SessionUsage
 from holdfast.proxy.admission.bursts import BurstLimiter, Waiter
 

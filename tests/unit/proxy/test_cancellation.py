@@ -1,7 +1,5 @@
 """The decision whether a cancel request for a possible commit is sent."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.backend_waits import classify_wait

@@ -1,7 +1,5 @@
 """The catalog cache's part in the tracking of writes outside a block."""
 
-from __future__ import annotations
-
 from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.protocol.commit_tracking import TokenForm

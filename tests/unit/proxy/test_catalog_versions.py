@@ -1,7 +1,5 @@
 """The time for which a client waits for an agent's catalog version."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Commit tracking is invisible to clients, and resolves a commit whose response was lost."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

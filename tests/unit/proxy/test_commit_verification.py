@@ -1,7 +1,5 @@
 """The server log, which any client can write, rejects no commit on its own."""
 
-from __future__ import annotations
-
 import math
 from unittest import mock
 

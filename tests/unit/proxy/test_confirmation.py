@@ -1,7 +1,5 @@
 """The choice of the slow responses that leave the fast path to be verified."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The limit on concurrent server logins."""
 
-from __future__ import annotations
-
 import asyncio
 
 from holdfast.proxy.endpoint.connect_slots import ConnectSlots

@@ -1,7 +1,5 @@
 """PAUSE, RESUME and KILL in the admin console."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """An unreachable host is distinguished from a peer that is not reading."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Differential test: for the same events, the fast path and the general path produce the same bytes and state."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

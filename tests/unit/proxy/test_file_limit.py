@@ -1,7 +1,5 @@
 """The proxy's limit on open files."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """One held session tries a new primary before the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 from holdfast.proxy.endpoint.holds import FirstAttemptLatch

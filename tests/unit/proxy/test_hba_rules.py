@@ -1,7 +1,5 @@
 """Evaluation of HBA rules for a proxy's clients."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """The reports on the primary that proxies and sidecars write."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

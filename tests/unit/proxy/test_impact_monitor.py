@@ -1,7 +1,5 @@
 """Separation of the outages that a proxy reports."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Only a few logins proceed per event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The ramp and the priority of classes across the outage before a promotion."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The status of a ramp describes the current primary."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import pytest

@@ -1,7 +1,5 @@
 """Races in read routing, reproduced with fake servers that allow any order of events."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Rejections for lack of a server or a connection tell the client when to retry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

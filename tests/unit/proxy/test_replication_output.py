@@ -1,7 +1,5 @@
 """The queue of a walsender's output, and the parsing of replication commands."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Under any sequence of faults, each batch gets exactly one response and no admission permit leaks."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

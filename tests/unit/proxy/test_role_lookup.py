@@ -1,7 +1,5 @@
 """Role lookups while the primary is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The responses when the proxy ends its session, rejects a batch, or is interrupted in its own queries."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.outcome import TransactionOutcome

@@ -1,7 +1,5 @@
 """The table of a session's phases, and the moves that need a rare order of events."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """After any sequence of events, a session ends with no waits and no leaked permits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

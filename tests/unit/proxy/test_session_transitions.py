@@ -1,7 +1,5 @@
 """Rare session states: permits and connections are kept or released correctly, and no wait lasts forever."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

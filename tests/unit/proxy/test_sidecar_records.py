@@ -1,7 +1,5 @@
 """What a sidecar writes to the DCS affects no other proxy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The limits on the size and the age of cached results."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Pools of standby connections for routed reads."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """Eligibility of standbys for reads, including property tests against a randomly written and replayed WAL."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The `asyncio.Protocol` contract of `SocketTransport`, tested on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The proxy's TLS transport, tested against a blocking `ssl` client."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Transaction replay with fake servers. The sections follow the safety conditions in docs/internals/proxy.md."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """The rules by which a drill of the shop passes, its load generator, and the expansion of the guide."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The rules of releases, of the order queue and of the last known addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Payments, reconciliation and recommendations, against the stand-in providers."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools
@@ -53,7 +51,7 @@ async def test_repeated_and_concurrent_runs_charge_once_whatever_the_providers_d
     for number, history in enumerate(itertools.product(states, (("none", "none"), ("refuse", "none")))):
         answers: set[object] = set()
         for faults in history:
-            await asyncio.gather(*map(set_fault, urls, faults))
+            await asyncio.gather(*map(set_fault, urls, faults, strict=False))
             runs = [payments.charge_once(str(number), 100, urls) for _ in range(2)]
             results = await asyncio.gather(*runs, return_exceptions=True)
             answers |= {result for result in results if not isinstance(result, aiohttp.ClientError)}

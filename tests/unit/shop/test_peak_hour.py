@@ -1,7 +1,5 @@
 """The checks of the drill ``peak-hour`` reject observations that do not show a response."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY

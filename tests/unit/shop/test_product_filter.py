@@ -1,7 +1,5 @@
 """The product filter never denies a product that existed when the request arrived."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The parts of the shop's real-time features and of their drills that need no server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

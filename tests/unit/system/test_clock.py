@@ -1,7 +1,5 @@
 """The shared schedule of the background process."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Execution of commands that the operator configures."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The limit on the CPU time of an analysis."""
 
-from __future__ import annotations
-
 import gc
 import re
 import select

@@ -1,7 +1,5 @@
 """Re-execution of a daemon."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Copying and cancellation of directory tree copies."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

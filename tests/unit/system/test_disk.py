@@ -1,7 +1,5 @@
 """Disk access on threads, so that a hung file system blocks only one thread."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

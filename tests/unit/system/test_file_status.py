@@ -1,7 +1,5 @@
 """A file whose status cannot be read does not count as absent."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits of the HTTP server on peers without a token."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gzip

@@ -1,7 +1,5 @@
 """System calls that do not depend on how the interpreter was built."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Logging to a hung or full disk."""
 
-from __future__ import annotations
-
 import errno
 import io
 import threading

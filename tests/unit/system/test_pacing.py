@@ -1,7 +1,5 @@
 """Intervals of periodic tasks, in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

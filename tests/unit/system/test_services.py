@@ -1,7 +1,5 @@
 """Supervision of optional services."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Sequence

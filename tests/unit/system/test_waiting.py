@@ -1,7 +1,5 @@
 """The forms and outcomes of a wait, on injected clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

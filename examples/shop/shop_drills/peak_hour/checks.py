@@ -1,7 +1,5 @@
 """Evaluation of the observations, without I/O. Times are those of `time.monotonic`."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from collections.abc import Collection, Sequence

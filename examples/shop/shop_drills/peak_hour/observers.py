@@ -1,7 +1,5 @@
 """Observations of the hosts that do not involve Holdfast, and the clients that bypass the shop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ libpq computes a TLS handshake and a SCRAM proof without yielding. In the drill'
 would therefore suspend the customers and all observations for seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

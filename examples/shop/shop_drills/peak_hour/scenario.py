@@ -1,7 +1,5 @@
 """The incident and the checks of its responses. No check knows which response the run has disabled."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """``holdfast lab drill``."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

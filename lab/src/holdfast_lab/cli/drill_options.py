@@ -1,7 +1,5 @@
 """Options and cluster handling shared by ``demo`` and ``drill run``."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Sandboxes for the commands of pg-holdfast: ``--dir``, and the targets of restores, upgrades and regions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

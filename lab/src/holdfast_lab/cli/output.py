@@ -1,7 +1,5 @@
 """Options and output helpers that only the lab's commands use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

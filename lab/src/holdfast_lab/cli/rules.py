@@ -1,7 +1,5 @@
 """``holdfast lab rules``."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """``holdfast lab sim``."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import redirect_stdout

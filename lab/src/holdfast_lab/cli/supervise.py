@@ -1,7 +1,5 @@
 """The hidden ``holdfast supervise``."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

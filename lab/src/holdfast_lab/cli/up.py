@@ -1,7 +1,5 @@
 """``holdfast up`` and ``holdfast down``."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

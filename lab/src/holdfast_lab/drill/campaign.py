@@ -1,7 +1,5 @@
 """Sequences of drill runs, each on a new cluster. An interrupted campaign can be resumed."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 import time

@@ -1,7 +1,5 @@
 """The drill ``canary``: a harmful setting is rolled back, and harmless ones are kept."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

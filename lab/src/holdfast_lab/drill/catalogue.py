@@ -1,7 +1,5 @@
 """Catalogue of all drills. tools/drills.py generates the table in docs/internals/drills.md from it."""
 
-from __future__ import annotations
-
 from holdfast.core.config.policy import Durability
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.drain import DrainOptions

@@ -1,7 +1,5 @@
 """Interface through which a drill accesses the cluster under test."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Evaluation of a drill from the client history, the final table contents and the event log."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A database with every kind of object in the inventory, for drills and tests. Functions raise psycopg.Error."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence

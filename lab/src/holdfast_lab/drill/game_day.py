@@ -1,7 +1,5 @@
 """The scenario of ``game-day``: scheduled game days under load, and game days that must be refused."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

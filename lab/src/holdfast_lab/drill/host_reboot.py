@@ -1,7 +1,5 @@
 """The drill ``host-reboot``: each host in turn, then all at once, with no other action of the operator."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

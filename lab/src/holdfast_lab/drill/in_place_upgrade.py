@@ -1,7 +1,5 @@
 """The drill ``major-upgrade-in-place``: a failed and an interrupted upgrade, then a failover and a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The drill ``major-upgrade``: an upgrade under pgbench, a failover of the new cluster, and a rollback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The drill ``majority-loss``, which follows docs/runbooks/majority-loss.md and then breaks its first premise."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time
@@ -198,7 +196,7 @@ class _MajorityLoss:
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
                     return await condition()
-            except (psycopg.Error, AgentUnavailableError, DcsUnavailableError, TimeoutError):
+            except psycopg.Error, AgentUnavailableError, DcsUnavailableError, TimeoutError:
                 return False
 
         self._report(f"waiting until {description}")

@@ -1,7 +1,5 @@
 """The drill ``needless-repair``: sound servers look broken for a reason that no restart or clone would remove."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Progress callbacks of a drill. The terminal displays are in `holdfast_lab.drill.progress`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol

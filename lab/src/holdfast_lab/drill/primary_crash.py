@@ -3,8 +3,6 @@
 It is the only drill that needs no network namespaces, so ``holdfast demo`` runs it on the loopback interface.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -3,8 +3,6 @@
 No information is conveyed by color alone.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The drill ``proxy-upgrade``: each proxy is restarted by its service manager, as after a package upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The drill ``proxy-workers``: two hosts with four workers each must behave like one proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal
@@ -147,7 +145,7 @@ class CancelThroughBalancer(DrillAction):
 
         try:
             await wait_for(are_running, "the statements that are to be cancelled")
-            results = await asyncio.gather(*map(cancel, clients, statements))
+            results = await asyncio.gather(*map(cancel, clients, statements, strict=False))
         finally:
             await cancel_and_wait(*statements)
         return [duration_ms for duration_ms in results if duration_ms is not None]

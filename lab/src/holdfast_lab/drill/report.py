@@ -1,7 +1,5 @@
 """HTML report of a drill: a single file that needs no network access."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path

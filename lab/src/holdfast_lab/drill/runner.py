@@ -1,7 +1,5 @@
 """Drill runner: start the load, inject the fault, wait for recovery, and check every acknowledged row on all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Declarative definition of a drill: its steps, its workload and the expected outcome."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Commands of this installation that run as the servers' user, as they do on an installed host."""
 
-from __future__ import annotations
-
 import stat
 import sys
 from pathlib import Path

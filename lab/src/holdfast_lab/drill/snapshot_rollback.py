@@ -1,7 +1,5 @@
 """The drill ``snapshot-rollback``: a node returns with its identity, but without WAL that it has confirmed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

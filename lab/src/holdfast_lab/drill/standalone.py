@@ -1,7 +1,5 @@
 """Interface and definition of the drills that build their own servers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import Field, dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Optional stress conditions for a drill: a large data set, conflicting standby queries, a running checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The drill ``zone-loss``: five nodes in three zones, of which the primary's loses power."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

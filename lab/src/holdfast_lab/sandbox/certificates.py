@@ -1,7 +1,5 @@
 """The private CA and the certificates of a sandbox."""
 
-from __future__ import annotations
-
 from holdfast.core.config.validation import CERTIFICATE_VALIDITY_DAYS
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_durably

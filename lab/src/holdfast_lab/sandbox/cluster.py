@@ -1,7 +1,5 @@
 """Life cycle of a sandbox cluster: create, start, wait for and stop it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Sandboxes inside the directory of another one: the target of a major upgrade, and the standby region."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Configuration of a sandbox's processes, in the same format that an operator writes for real hosts."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Connections for the statements of drills and tests, in which the superuser creates and reads users' objects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

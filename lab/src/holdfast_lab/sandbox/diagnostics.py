@@ -1,7 +1,5 @@
 """Diagnosis of sandbox processes that crash and nodes that fail to join."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -174,7 +172,7 @@ def read_last_error(log: Path) -> str:
     try:
         entry: Any = json.loads(lines[-1])
         return str(entry.get("error") or entry.get("event") or lines[-1])
-    except (json.JSONDecodeError, AttributeError):
+    except json.JSONDecodeError, AttributeError:
         return lines[-1]
 
 

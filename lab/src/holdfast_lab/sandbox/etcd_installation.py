@@ -1,7 +1,5 @@
 """Discovery of an etcd executable."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """A single-member etcd server for a sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -180,7 +178,7 @@ class PrivateEtcd:
         try:
             async with http.get(f"{self.endpoint}/health", timeout=timeout) as response:
                 return response.status == 200
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return False
 
     def _read_log_tail(self) -> str:

@@ -4,8 +4,6 @@ Run as ``python -m holdfast_lab.sandbox.inventory NAME[,NAME...] [BIN_DIR...]``,
 PostgreSQL versions to back up. For speed, it imports no third-party packages.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -14,8 +14,6 @@ region/                   the second region: another sandbox
 retired                   exists once that upgrade is finished; the directory then stands for next/
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -306,7 +304,7 @@ class ClusterLayout:
         """Read cluster.json. Raises `ConfigurationError` if it is missing, invalid or of another format."""
         try:
             text = self.cluster_file.read_text()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise ConfigurationError(
                 f"--dir {self.root} contains no Holdfast cluster: create one with `holdfast up --dir {self.root}`"
             ) from None

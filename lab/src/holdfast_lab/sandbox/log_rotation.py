@@ -1,7 +1,5 @@
 """Size-based rotation of a sandbox's log files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Port allocation for a sandbox. Ports are chosen at creation and then kept."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """Checks that the host can run a sandbox: OS user, directory, free space and ports."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Race-free identification and signaling of processes that are not children of this one."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal
@@ -50,7 +48,7 @@ class ProcessHandle:
         """Parse the result of `to_dict`; return None if it is invalid."""
         try:
             return cls(int(value["pid"]), int(value["start_ticks"]), str(value["boot_id"]))
-        except (TypeError, KeyError, ValueError):
+        except TypeError, KeyError, ValueError:
             return None
 
     def to_dict(self) -> dict[str, Any]:
@@ -128,7 +126,7 @@ def find_postmaster(data_dir: Path) -> ProcessHandle | None:
         if process is None:
             return None
         return process if os.path.samefile(os.readlink(f"/proc/{process.pid}/cwd"), data_dir) else None
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
 
 

@@ -1,7 +1,5 @@
 """A local SeaweedFS server that provides an S3 bucket with TLS, for drills and tests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Discovery of PostgreSQL and etcd, and the supervisor's plan for running a sandbox."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

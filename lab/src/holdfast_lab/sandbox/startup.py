@@ -1,7 +1,5 @@
 """Starting a new or existing sandbox, with cleanup if the start fails."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,7 +1,5 @@
 """Progress of a starting cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Hashable, Iterable
 

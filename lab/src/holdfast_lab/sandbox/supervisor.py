@@ -7,8 +7,6 @@ A ``tied`` supervisor stops everything, and optionally removes the directory, wh
 line ``keep`` on standard input detaches it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -3,8 +3,6 @@
 This module avoids third-party imports, because every other process waits for the supervisor to start.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -131,7 +129,7 @@ class SupervisorState:
                 for name, p in raw["processes"].items()
             }
             return cls(ProcessHandle.from_dict(raw["supervisor"]), bool(raw["stopping"]), processes)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        except OSError, ValueError, KeyError, TypeError, AttributeError:
             return cls()
 
     @property

@@ -1,7 +1,5 @@
 """The target of a sandbox's major upgrade: a second sandbox, inside the directory of the first."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

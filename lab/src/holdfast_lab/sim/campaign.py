@@ -1,7 +1,5 @@
 """Parallel execution of many seeds. The results do not depend on the number of processes."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Simulated clients: a writer and a reader behind a proxy, and sessions that bypass it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 
@@ -71,7 +69,7 @@ class SimulatedProxy:
             self._send(target, self._serve_write, world.writes, future)
             try:
                 await wait_with_timeout(future, CLIENT_TIMEOUT_S)
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 continue
 
     def _serve_write(
@@ -94,7 +92,7 @@ class SimulatedProxy:
             self._send(target, self._serve_read, newest, future)
             try:
                 visible = await wait_with_timeout(future, CLIENT_TIMEOUT_S)
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 continue
             returned = self.routing.epoch <= target.epoch and self._read_lease.deadline.is_valid()
             if not visible and returned:

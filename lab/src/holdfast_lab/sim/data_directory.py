@@ -1,7 +1,5 @@
 """Simulated data directory: WAL records, flush position and timeline history."""
 
-from __future__ import annotations
-
 from holdfast.core.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 
 

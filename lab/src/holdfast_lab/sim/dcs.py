@@ -1,13 +1,11 @@
 """Simulated DCS: the in-memory DCS behind a network that can delay, partition and lose responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.config.timeouts import Timeouts
@@ -23,14 +21,12 @@ from holdfast_lab.sim.invariants import InvariantChecker
 from holdfast_lab.sim.loop import SimulatedLoop, reject_future, resolve_future, wait_with_timeout
 from holdfast_lab.sim.network import OrderedChannel, SimulatedNetwork
 
-T = TypeVar("T")
-
 DCS_HOST = "dcs"
 _LEASE_CHECK_MS = 1000.0
 _LATE_WRITE_DELAY_MS = (200.0, 4000.0)
 
 
-def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_sync[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine of the in-memory DCS, which never blocks unless a fault is injected into it."""
     while True:
         try:
@@ -118,7 +114,7 @@ class SimulatedDcsServer:
         entry = run_sync(self.inner.get(self.keys.lease))
         return None if entry is None else LeaseRecord.from_json(entry.value)
 
-    def apply(self, operation: Callable[[], T]) -> T:
+    def apply[T](self, operation: Callable[[], T]) -> T:
         """Apply an operation and notify the watches."""
         result = operation()
         if self.backend.revision != self._published_revision:
@@ -254,7 +250,7 @@ class SimulatedDcsClient:
         self._watches: list[SimulatedWatch] = []
         self.clock = HybridClock(lambda: int(service.loop.time() * 1_000_000))
 
-    async def _call(self, operation: Callable[[], T], *, is_write: bool = False) -> T:
+    async def _call[T](self, operation: Callable[[], T], *, is_write: bool = False) -> T:
         service = self._service
         future: asyncio.Future[T] = service.loop.create_future()
         service.network.request(self._host, DCS_HOST, self._on_request, operation, future, is_write)
@@ -263,7 +259,7 @@ class SimulatedDcsClient:
         except TimeoutError:
             raise DcsUnavailableError("the DCS is not responding") from None
 
-    def _on_request(self, operation: Callable[[], T], future: asyncio.Future[T], is_write: bool) -> None:
+    def _on_request[T](self, operation: Callable[[], T], future: asyncio.Future[T], is_write: bool) -> None:
         service = self._service
         if service.refuses_connections:
             service.network.send(

@@ -1,7 +1,5 @@
 """Infrastructure shared by all simulated hosts: event loop, random source, network, DCS and trace."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

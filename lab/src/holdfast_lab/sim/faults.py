@@ -1,7 +1,5 @@
 """Faults that can be injected into a simulation, and their text format."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated hosts that run the real agent or the real witness."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Invariants that are checked at every step of a simulation. The first violation ends the run."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Liveness checks: the cluster must recover if it can, and otherwise report why it cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from holdfast.core.model.cluster_state import ClusterState, Member

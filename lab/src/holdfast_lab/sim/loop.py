@@ -1,16 +1,12 @@
 """Event loop with simulated time: when no callback is ready, the clock jumps to the next timer."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class SimulatedProcess:
@@ -53,7 +49,7 @@ class ScheduledCall:
         return self._when
 
 
-class _NumberedTask(asyncio.Task[T]):
+class _NumberedTask[T](asyncio.Task[T]):
     """Task hashed by creation number instead of address, so that sets of tasks iterate deterministically."""
 
     def __init__(self, number: int, coro: Coroutine[Any, Any, T], **kwargs: Any) -> None:
@@ -68,7 +64,7 @@ class LivelockError(Exception):
     """Error raised when a run exceeds its step limit."""
 
 
-async def wait_with_timeout(future: asyncio.Future[T], timeout_s: float) -> T:
+async def wait_with_timeout[T](future: asyncio.Future[T], timeout_s: float) -> T:
     """Await a future or raise `TimeoutError`. This is much cheaper than `asyncio.timeout`."""
     timer = future.get_loop().call_later(timeout_s, _expire, future)
     try:
@@ -107,7 +103,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         heapq.heappush(self._timers, (when, self._sequence, call))
         return call
 
-    def spawn(self, process: SimulatedProcess, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, process: SimulatedProcess, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in a process. Tasks that it creates belong to the same process."""
         context = copy_context()
         context.run(CURRENT_PROCESS.set, process)
@@ -175,6 +171,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         for _ in range(3):  # a coroutine that awaits during close() must be closed again
             for task in pending:
                 coroutine = task.get_coro()
+                assert coroutine is not None  # only a finished eager task has none
                 try:
                     coroutine.close()
                 except RuntimeError:
@@ -206,7 +203,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
         task = _NumberedTask(len(self._tasks), coro, loop=self, name=name, context=context)
@@ -226,7 +223,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         """Ignore the errors of killed tasks. Other failures are reported by the code that started the task."""
 
 
-def resolve_future(future: asyncio.Future[T], result: T) -> None:
+def resolve_future[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)
 

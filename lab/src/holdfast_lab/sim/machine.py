@@ -1,7 +1,5 @@
 """Base class of simulated hosts: power state and the supervised agent or witness process."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Mapping

@@ -3,8 +3,6 @@
 A mutant patches functions for the duration of a run, so production code needs no test switches.
 """
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

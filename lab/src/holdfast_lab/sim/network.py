@@ -1,7 +1,5 @@
 """Simulated network with latency, packet loss, duplication and one-way partitions."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 Many seeds choose independent random faults. The others follow patterns that are known to break HA systems.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -6,8 +6,6 @@ that it last read; feedback releases waiters even if the standby has since chang
 setting releases all waiters. A crash loses some or all unflushed WAL. A freeze only delays.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Comparison of each repair that an agent begins with the true state of the simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from pydantic import JsonValue

@@ -1,7 +1,5 @@
 """Execution of one fault plan, with invariant checks throughout and a liveness check at the end."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A file has comment lines starting with ``#``, the script (``nodes 3``, ``seed 1`
 500``), a line of dashes, and the expected events. These omit times and LSNs, so a scenario fixes only their order.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

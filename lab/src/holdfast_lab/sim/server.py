@@ -1,7 +1,5 @@
 """Simulated implementation of the agent's interface to its local PostgreSQL server."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping

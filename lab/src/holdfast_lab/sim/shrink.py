@@ -1,7 +1,5 @@
 """Minimization of a failing plan to fewer, shorter and earlier faults on fewer nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

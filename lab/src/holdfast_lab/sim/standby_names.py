@@ -1,7 +1,5 @@
 """Simulated ``synchronous_standby_names``: a pair of num_sync and the standby names."""
 
-from __future__ import annotations
-
 from holdfast.core.model.cluster_state import BARRIER_NAME, Quorum
 
 SyncStandbyNames = tuple[int, frozenset[str]]

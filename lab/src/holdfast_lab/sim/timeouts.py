@@ -1,7 +1,5 @@
 """Timeouts for simulated agents: coarser than in production, so that a run takes fewer steps."""
 
-from __future__ import annotations
-
 from holdfast.core.config.timeouts import Timeouts
 
 

@@ -1,7 +1,5 @@
 """Factory of the components that a mutant can replace."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 from holdfast.agent.persistent_state import IdGenerator

@@ -1,7 +1,5 @@
 """The simulated cluster: its hosts and their initial state."""
 
-from __future__ import annotations
-
 from pydantic import JsonValue
 
 from holdfast.agent.persistent_state import PersistentState

@@ -1,7 +1,5 @@
 """The backup drills, which hold the scenarios and their checks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

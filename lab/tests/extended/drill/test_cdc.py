@@ -1,7 +1,5 @@
 """The drill ``cdc-failover``, which holds the scenario and its checks, with Debezium as a third consumer."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, Installation

@@ -1,7 +1,5 @@
 """The drill ``game-day``, which holds the scenario and its checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, Installation

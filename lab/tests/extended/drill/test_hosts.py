@@ -1,7 +1,5 @@
 """Drills on simulated hosts, run through the command line."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The drill ``import``, which holds the scenario and its checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_lab.drill.importing.scenario import run_import_drill

@@ -1,7 +1,5 @@
 """The drill `isolation`, which holds the scenario and its checks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A sample of the drill `latent-faults`, with one fault of each kind."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The drills ``major-upgrade`` and ``major-upgrade-in-place``, which hold the scenarios and their checks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The drill ``online-migration`` on a small table, and its comparison of the rows."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The drill ``peak-hour``, which holds the scenario and its checks."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

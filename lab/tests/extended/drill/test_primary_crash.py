@@ -1,7 +1,5 @@
 """The primary-crash drill against a scripted failover: it passes a durable cluster and fails a lossy one."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

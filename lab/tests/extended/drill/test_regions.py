@@ -1,7 +1,5 @@
 """The drills of two regions, which hold the scenarios and their checks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The drill ``transaction-replay``, which holds the scenario and its checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.errors import HostEnvironmentError

@@ -1,7 +1,5 @@
 """The drills of the example shop, which hold their own checks."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

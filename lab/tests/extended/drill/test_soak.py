@@ -1,7 +1,5 @@
 """The drill `soak`, which holds the scenario and its checks."""
 
-from __future__ import annotations
-
 import json
 import os
 import venv

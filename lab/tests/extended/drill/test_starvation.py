@@ -1,7 +1,5 @@
 """The drills `cpu-starvation` and `saturated-primary`, which hold the scenarios and their checks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

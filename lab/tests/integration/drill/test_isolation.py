@@ -1,7 +1,5 @@
 """The list-append workload and its checker against a real PostgreSQL, whose isolation levels are known."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

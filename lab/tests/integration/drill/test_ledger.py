@@ -1,7 +1,5 @@
 """Ledger clients against a real PostgreSQL: their records match the tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psycopg

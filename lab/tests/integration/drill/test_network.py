@@ -1,7 +1,5 @@
 """Simulated hosts and links on the real kernel: faults cause timeouts or resets as intended, and can be repaired."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -1,7 +1,5 @@
 """The drill workload against a real PostgreSQL server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

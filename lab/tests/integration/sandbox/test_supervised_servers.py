@@ -1,7 +1,5 @@
 """The supervisor with real servers: etcd is stopped cleanly, and no PostgreSQL process is left behind."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess
@@ -50,7 +48,7 @@ def call(dcs: DcsSettings, path: str, **body: str) -> Any:
 def is_etcd_healthy(dcs: DcsSettings) -> bool:
     try:
         return bool(call(dcs, "/health")["health"] == "true")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

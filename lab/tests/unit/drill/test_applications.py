@@ -1,7 +1,5 @@
 """The checks of the drill ``applications``, and its handling of programs that fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Archive of drill results, its summaries, and resumable campaigns."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

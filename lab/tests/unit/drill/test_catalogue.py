@@ -1,7 +1,5 @@
 """Descriptions and order of the drill catalogue."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast_lab.drill.catalogue import CATALOGUE

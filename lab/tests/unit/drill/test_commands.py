@@ -1,7 +1,5 @@
 """Argument validation and output of `holdfast lab drill`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

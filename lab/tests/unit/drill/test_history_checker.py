@@ -1,7 +1,5 @@
 """Detection of anomalies in synthetic client histories."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

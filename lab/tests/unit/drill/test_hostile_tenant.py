@@ -1,7 +1,5 @@
 """The drill `hostile-tenant` covers the list of features."""
 
-from __future__ import annotations
-
 from holdfast.features import FEATURES
 from holdfast_lab.drill.hostile.exercises import EXERCISES
 

@@ -1,7 +1,5 @@
 """The isolation checker, on planted anomalies and against a search through all executions."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """Comparison of reported lost transactions with the drill's ledger."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

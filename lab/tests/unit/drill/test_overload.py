@@ -1,7 +1,5 @@
 """Measurements, evaluation and load generator of the overload drills."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Plain and live progress output of a drill."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Evaluation of a ramp from server load samples and client results."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The evaluation of the region drills must reject bad evidence."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The checks of the drill ``transaction-replay``: each must be able to fail."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

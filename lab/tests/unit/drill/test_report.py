@@ -1,7 +1,5 @@
 """HTML report of a drill."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Phase durations and JSON format of a drill result."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Archiving of process logs after a failed drill."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

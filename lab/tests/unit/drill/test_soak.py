@@ -1,7 +1,5 @@
 """The schedule and the pure checks of the drill ``soak``."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Generated configuration files and the machine-independent settings hash."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Extraction of the last error from process logs."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Creation, validation and cleanup of a local cluster's directory."""
 
-from __future__ import annotations
-
 import json
 import socket
 import stat

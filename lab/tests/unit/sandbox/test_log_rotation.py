@@ -1,7 +1,5 @@
 """Rotation of the logs of a local cluster's processes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The clock by which `holdfast up` gives up."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

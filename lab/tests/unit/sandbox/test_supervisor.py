@@ -1,7 +1,5 @@
 """Restarting, adopting and stopping processes by the supervisor."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

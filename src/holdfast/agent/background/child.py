@@ -1,7 +1,5 @@
 """The main function of the background process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,12 +1,10 @@
 """The background process's view of its agent and of the local server."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from pydantic import JsonValue
 
@@ -41,8 +39,6 @@ from holdfast.system.clock import monotonic_ms
 from holdfast.system.resolver import use_published_address
 from holdfast.system.services import OptionalServices
 from holdfast.system.waiting import Wait
-
-T = TypeVar("T")
 
 
 class _ForwardedEventLog(EventLog):
@@ -183,7 +179,7 @@ class BackgroundContext:
     def is_short_of_resources(self) -> bool:
         return self.state.is_short_of_resources
 
-    def get_shared(self, kind: type[T]) -> T:
+    def get_shared[T](self, kind: type[T]) -> T:
         """Return the newest value that the agent's process provides in `NodeAssembly.shared`."""
         return cast(T, self.state.shared[kind])
 

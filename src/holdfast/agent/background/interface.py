@@ -3,15 +3,13 @@
 Both run the same code, because the child is forked, so these types are no stored format.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import socket
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from pydantic import JsonValue
 
@@ -26,9 +24,6 @@ from holdfast.core.model.topology import ClusterTopology
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.system.shared_value import SharedValue
-
-SentT = TypeVar("SentT")
-ReceivedT = TypeVar("ReceivedT")
 
 PROCESS_NAME: Final = "holdfast-bg"
 """The name that ``ps -o comm`` and ``top`` show. The command line is the agent's."""
@@ -156,7 +151,7 @@ class ChildResources:
     """Receives the HTTP requests that the agent has authorized."""
 
 
-class MessageStream(Generic[SentT, ReceivedT]):
+class MessageStream[SentT, ReceivedT]:
     """Messages on one end of a socket pair, to which no other process has access."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -173,6 +168,6 @@ class MessageStream(Generic[SentT, ReceivedT]):
         try:
             length = int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))
             message: ReceivedT = pickle.loads(await self._reader.readexactly(length))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return None
         return message

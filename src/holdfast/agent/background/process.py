@@ -3,8 +3,6 @@
 The HA loop never waits for the child. It only sets an event here, and reads shared memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -273,7 +271,7 @@ class BackgroundProcess:
             async with self._http.request(request.method, url, headers=headers, data=body) as response:
                 returned = {name: response.headers[name] for name in _RETURNED_HEADERS if name in response.headers}
                 return web.Response(status=response.status, body=await response.read(), headers=returned)
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return _refuse("did not answer, so the outcome of the request is unknown")
         finally:
             del self._forwarded[request_id]

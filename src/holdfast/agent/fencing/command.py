@@ -1,7 +1,5 @@
 """The operator's fencing command, which the voter that opens an epoch starts and the new primary completes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """An nftables table that rejects connections to PostgreSQL, except from the investigator's addresses."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network

@@ -1,7 +1,5 @@
 """Isolation of a deposed primary by its own agent until it has rejoined. The HA loop never waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

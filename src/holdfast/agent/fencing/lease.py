@@ -1,7 +1,5 @@
 """The leader lease, which a primary needs for asynchronous replication (docs/concepts/fencing.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

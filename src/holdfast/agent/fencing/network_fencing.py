@@ -1,7 +1,5 @@
 """The external command with which the leader isolates a deposed primary and later readmits it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import structlog

@@ -4,8 +4,6 @@ Opening the device starts the timer, any write restarts it, and writing "V" befo
 watchdog/watchdog-api.rst).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """Metrics of an agent or a witness."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

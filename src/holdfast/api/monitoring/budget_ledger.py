@@ -1,7 +1,5 @@
 """A proxy's part of the error budget ledger in the DCS (docs/internals/decisions/2026-12-26-error-budget-ledger.md)."""
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 The terms are those of "Implementing SLOs" in Beyer et al., The Site Reliability Workbook (2018).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

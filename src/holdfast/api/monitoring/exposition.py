@@ -1,11 +1,9 @@
 """Metric definitions, from which both scrape responses and docs/reference/metrics.md are generated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -14,7 +12,6 @@ from prometheus_client.utils import floatToGoString
 
 HEADERS: Final = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
 
-Subject = TypeVar("Subject")
 Samples = Iterable[tuple[Any, ...]]
 """Tuples of label values followed by the sample value, which is None if unknown.
 
@@ -23,7 +20,7 @@ The value of a histogram is a pair: the count of each bucket, with a last one fo
 
 
 @dataclass(frozen=True, slots=True)
-class Metric(Generic[Subject]):
+class Metric[Subject]:
     """One metric. A name that ends in ``_total`` is a counter (https://prometheus.io/docs/practices/naming/)."""
 
     name: str
@@ -38,7 +35,7 @@ class Metric(Generic[Subject]):
         return "histogram" if self.bounds else "counter" if self.name.endswith("_total") else "gauge"
 
 
-def render_metrics(table: Iterable[Metric[Subject]], subject: Subject) -> bytes:
+def render_metrics[Subject](table: Iterable[Metric[Subject]], subject: Subject) -> bytes:
     """Return the Prometheus text format. Samples with equal labels are summed, and None is omitted."""
     return generate_latest(_Scrape(table, subject))
 
@@ -48,7 +45,7 @@ def ms_to_seconds(milliseconds: float | None) -> float | None:
 
 
 @dataclass(frozen=True)
-class _Scrape(Collector, Generic[Subject]):
+class _Scrape[Subject](Collector):
     table: Iterable[Metric[Subject]]
     subject: Subject
 

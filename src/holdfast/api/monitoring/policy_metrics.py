@@ -1,7 +1,5 @@
 """Metrics generated from the fields of the policy."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from typing import Final
 

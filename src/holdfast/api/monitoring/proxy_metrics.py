@@ -1,7 +1,5 @@
 """Metrics of a proxy, derived from its ``/status`` document."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

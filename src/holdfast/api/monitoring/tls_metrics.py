@@ -1,7 +1,5 @@
 """Metrics of the certificates that a process uses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

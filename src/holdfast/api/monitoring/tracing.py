@@ -3,8 +3,6 @@
 Attribute names follow https://opentelemetry.io/docs/specs/semconv/database/postgresql/.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The drain that precedes a switchover, a restart and an upgrade's cutover (docs/internals/procedures.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The hold: every proxy delays new transactions while a command performs a critical step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

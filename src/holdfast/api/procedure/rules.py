@@ -1,7 +1,5 @@
 """Exclusion between procedures, and their status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

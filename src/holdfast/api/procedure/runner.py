@@ -11,8 +11,6 @@ A command opens a procedure, builds its steps and runs them::
 The record is created by the first write, so a command that fails in its preflight checks leaves none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

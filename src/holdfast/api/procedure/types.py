@@ -1,7 +1,5 @@
 """Steps and records of procedures."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import StrEnum

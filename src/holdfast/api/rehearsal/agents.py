@@ -1,7 +1,5 @@
 """Rehearsal of requests to an agent or a witness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Checks that the services which ``holdfast init`` has installed would return after a reboot."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

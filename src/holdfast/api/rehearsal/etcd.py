@@ -1,7 +1,5 @@
 """Rehearsals of new connections to the members of etcd."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterator

@@ -1,11 +1,8 @@
 """Rehearsal of a process's own start from its present configuration, secrets and certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from pydantic import BaseModel
 
@@ -17,10 +14,8 @@ from holdfast.system.disk import DiskExecutor
 from holdfast.system.security.file_cache import read_version
 from holdfast.system.security.tls import verify_files
 
-SettingsT = TypeVar("SettingsT", bound=NodeSettings | WitnessSettings | ProxySettings)
 
-
-class ProcessStart(Generic[SettingsT]):
+class ProcessStart[SettingsT: NodeSettings | WitnessSettings | ProxySettings]:
     """The start of ``holdfast run COMMAND``.
 
     ``load_files`` reads the files other than those of ``[tls]`` and ``[dcs]``. Both functions run in a thread, and

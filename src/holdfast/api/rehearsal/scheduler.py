@@ -1,7 +1,5 @@
 """The scheduler that repeats a process's rehearsals and decides which failures are reported."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

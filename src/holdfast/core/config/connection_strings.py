@@ -1,7 +1,5 @@
 """The connection strings that applications should use. docs/client/connection-strings.md explains the values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,18 +4,14 @@ The models are completed when their modules are imported. A feature's ``settings
 modules (``settings``, ``policy`` and ``timeouts`` in this package), and every process pays for what it does import.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pydantic import create_model
 
 from holdfast.core.config.validation import DynamicSettings, Section
 from holdfast.core.features import import_parts
-
-SectionT = TypeVar("SectionT", bound=Section)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +31,7 @@ class FeatureSettings:
 class Extensible(Section):
     """Base of the models to which features add fields."""
 
-    def get(self, kind: type[SectionT]) -> SectionT:
+    def get[SectionT: Section](self, kind: type[SectionT]) -> SectionT:
         """Return a feature's settings, without a copy. Raises `KeyError` if no feature adds ``kind`` to this model."""
         if isinstance(self, kind):
             return self
@@ -46,19 +42,23 @@ def list_feature_settings() -> list[FeatureSettings]:
     return [part.SETTINGS for part in import_parts("settings")]
 
 
-def add_sections(model: type[SectionT]) -> type[SectionT]:
+def add_sections[SectionT: Section](model: type[SectionT]) -> type[SectionT]:
     """Decorate a model, which then also has the sections of the features."""
     sections = {name: (kind, kind()) for own in list_feature_settings() for name, kind in own.sections.items()}
     return _derive(model, [], sections)
 
 
-def add_fields(select: Callable[[FeatureSettings], type[Section] | None]) -> Callable[[type[SectionT]], type[SectionT]]:
+def add_fields[SectionT: Section](
+    select: Callable[[FeatureSettings], type[Section] | None],
+) -> Callable[[type[SectionT]], type[SectionT]]:
     """Return a decorator of a model, which then also inherits from the class that ``select`` finds in each feature."""
     bases = [kind for kind in map(select, list_feature_settings()) if kind is not None]
     return lambda model: _derive(model, bases, {})
 
 
-def _derive(model: type[SectionT], bases: list[type[Section]], fields: dict[str, Any]) -> type[SectionT]:
+def _derive[SectionT: Section](
+    model: type[SectionT], bases: list[type[Section]], fields: dict[str, Any]
+) -> type[SectionT]:
     """Return a subclass under the name of ``model``, by which pickle finds it. The last base's fields come first."""
     parents: tuple[type[Section], ...] = (*reversed(bases), model)
     derived = create_model(

@@ -1,7 +1,5 @@
 """Environment variables of the form ``HOLDFAST__SECTION__KEY``, which override settings of a configuration file."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address

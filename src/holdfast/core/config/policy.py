@@ -1,7 +1,5 @@
 """The cluster policy: run-time settings that are stored in the DCS."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Annotated, Any

@@ -1,18 +1,13 @@
 """Selection of the settings that a reload applies, and the findings that report its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from holdfast.core.config.settings import NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, Severity
 
-SettingsT = TypeVar("SettingsT", bound=NodeSettings | WitnessSettings | ProxySettings)
 
-
-def merge_reloadable(
+def merge_reloadable[SettingsT: NodeSettings | WitnessSettings | ProxySettings](
     current: SettingsT, requested: SettingsT, is_reloadable: Callable[[str], bool]
 ) -> tuple[SettingsT, list[str]]:
     """Return the settings with the reloadable changes applied, and the names (``section.key``) of the other changes.

@@ -1,11 +1,7 @@
 """Settings of an earlier release that are accepted and ignored, so that its records and files remain valid."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Final, cast
 
 _AUTOPREWARM: Final = "use the ramp and PostgreSQL's autoprewarm; see `holdfast manual admin/overload`"
 REMOVED_SETTINGS: Final = {
@@ -19,7 +15,7 @@ _STORED_DEFAULTS: Final = {"prewarm_max_list_kib": 4096, "prewarm_mib_per_s": 0}
 """The values that the earlier release stored in every policy, although no operator had chosen them."""
 
 
-def drop_removed_settings(section: str, values: T) -> T:
+def drop_removed_settings[T](section: str, values: T) -> T:
     """Return ``values`` without the removed settings of ``section``. Anything but a dict is returned as it is."""
     if not isinstance(values, dict):
         return values

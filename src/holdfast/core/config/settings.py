@@ -1,14 +1,12 @@
 """Models of the configuration files of the agent, the witness, the proxy and the commands."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tomllib
 from collections.abc import Mapping
 from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
@@ -662,7 +660,6 @@ class ClientSettings(ProcessSettings):
     tls: TlsSettings | None = None
 
 
-SettingsT = TypeVar("SettingsT", bound=BaseModel)
 FILE_MODELS: tuple[type[Section], ...] = (
     NodeSettings,
     WitnessSettings,
@@ -672,7 +669,7 @@ FILE_MODELS: tuple[type[Section], ...] = (
 )
 
 
-def parse_settings(
+def parse_settings[SettingsT: BaseModel](
     text: str, model: type[SettingsT], origin: str, environment: Mapping[str, str] | None = None
 ) -> SettingsT:
     """Parse TOML; raise `ConfigurationError` that names ``origin`` and every invalid setting.

@@ -1,7 +1,5 @@
 """Failure detection thresholds other than timeouts."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Timeouts and intervals. Fields are settings; class variables are constants that cannot be configured."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Self
 

@@ -1,7 +1,5 @@
 """Serialization of settings as a commented TOML file."""
 
-from __future__ import annotations
-
 import re
 
 import tomlkit

@@ -1,7 +1,5 @@
 """Traffic classes: priorities, quotas and limits for groups of sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated, Any, Final

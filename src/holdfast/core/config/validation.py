@@ -1,7 +1,5 @@
 """Validation of settings, with error messages for operators instead of pydantic's."""
 
-from __future__ import annotations
-
 import ast
 import difflib
 import inspect

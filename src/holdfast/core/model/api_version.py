@@ -1,7 +1,5 @@
 """The version of the HTTP API, which is the first segment of every path."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Progress of WAL archiving, as stored in the repository and the DCS and reported by the agents."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The wait events of the primary's backends, as far as they matter for cancel requests."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The data that a canary's command exchanges with the proxies."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

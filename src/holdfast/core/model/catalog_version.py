@@ -1,7 +1,5 @@
 """The agent's summary of a database's catalog, which spares a proxy the queries of a catalog check."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel

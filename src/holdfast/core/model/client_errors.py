@@ -1,7 +1,5 @@
 """Counts of the errors that clients received, and the share of failures that is tolerated for each SQLSTATE."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Identity of the client that issued a transaction."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The response that the client of a lost commit received, and the events that record it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum

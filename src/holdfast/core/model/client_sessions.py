@@ -1,7 +1,5 @@
 """Client sessions as seen on the server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 StatementId = tuple[int, str, str]

@@ -1,7 +1,5 @@
 """The cluster-wide PostgreSQL configuration, and an agent's report of how it applies to its server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The DCS records with which proxies move their clients to another cluster and back, in a major upgrade."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.json_record import JsonRecord

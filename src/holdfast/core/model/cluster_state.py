@@ -1,7 +1,5 @@
 """The cluster state, which names the primary and its quorum, and related DCS records (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Commit tokens: WAL messages that identify a client's transaction, used to resolve in-doubt commits."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Final
@@ -44,7 +42,7 @@ class TokenMessage:
             return None
         try:
             parsed = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         if not isinstance(parsed, list) or len(parsed) != 5 or not all(isinstance(part, str) for part in parsed):
             return None

@@ -1,7 +1,5 @@
 """Fields that an earlier release does not know (docs/internals/formats.md)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass

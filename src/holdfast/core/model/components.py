@@ -1,7 +1,5 @@
 """The components that a cluster should have, and the hosts on which they run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Evidence that ties a server crash to a backend. The agent publishes it in the DCS for the proxies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.json_record import JsonRecord

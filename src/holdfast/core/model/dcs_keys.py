@@ -1,7 +1,5 @@
 """Names of the DCS keys, all under ``/holdfast/<cluster>/``."""
 
-from __future__ import annotations
-
 PROXY_SOURCE_PREFIX = "proxy "
 """Start of a proxy's name as a source of events and as the owner of a clock. No node's name has a space."""
 

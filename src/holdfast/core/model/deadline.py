@@ -3,8 +3,6 @@
 All times are seconds on one monotonic clock. `holdfast.system.waiting` supplies the clock and the measurements.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The sessions that planned work would end, and the decisions of the drain (docs/internals/procedures.md)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Exception classes."""
 
-from __future__ import annotations
-
 
 class HoldfastError(Exception):
     """Base of all expected errors. The message tells the operator what to do."""

@@ -1,7 +1,5 @@
 """Observations of the etcd cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

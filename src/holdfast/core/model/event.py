@@ -1,7 +1,5 @@
 """Entries of the event log and their timestamps."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Final

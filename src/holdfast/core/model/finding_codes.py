@@ -4,8 +4,6 @@ This module lists the codes that the core, or more than one feature, uses. A fea
 part ``finding_codes``, and `holdfast.core.model.findings` merges the tables.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final

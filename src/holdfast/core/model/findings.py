@@ -1,7 +1,5 @@
 """Findings: the one form in which every check reports a result, their order, and their text."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """The incidents that have an automatic first response, and the restriction of writes that agents ask of the proxies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Formatting of numbers for messages."""
 
-from __future__ import annotations
-
 
 def format_duration(ms: float) -> str:
     """Return text such as ``<0.1 ms``, ``420 ms``, ``1.24 s`` or ``2 min 5 s``."""

@@ -1,7 +1,5 @@
 """Comparison of HBA rules by their text (PostgreSQL manual, "The pg_hba.conf File")."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The health of a cluster as operators see it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Requests that make the proxies hold clients."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.json_record import JsonRecord

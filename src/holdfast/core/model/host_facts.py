@@ -1,7 +1,5 @@
 """The facts about its host that an agent or a witness reports."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The objects of a server that replication, backups or maintenance treat specially (docs/concepts/inventory.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

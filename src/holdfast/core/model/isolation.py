@@ -1,7 +1,5 @@
 """Records of isolated nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.json_record import JsonRecord

@@ -58,7 +58,7 @@ def check_format(raw: bytes, name: str, supported: int, upgrade_hint: str) -> No
     """Raise `StoredStateError` if ``raw`` declares another format. Call it before validating the fields."""
     try:
         version = json.loads(raw).get("format")
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return  # reported by the validation
     if isinstance(version, int) and version != supported:
         hint = upgrade_hint if version < supported else "upgrade every process of the cluster to the same version"

@@ -1,7 +1,5 @@
 """The leader lease, which replaces the quorum under asynchronous replication (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from holdfast.core.model.cluster_state import Member

@@ -1,7 +1,5 @@
 """Analysis of the lock wait graph."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 

@@ -1,7 +1,5 @@
 """Reports of the transactions in divergent WAL, which the new primary does not have."""
 
-from __future__ import annotations
-
 import calendar
 import json
 import re

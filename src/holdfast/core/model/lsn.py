@@ -1,7 +1,5 @@
 """WAL positions and timeline histories."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 Times are ages relative to the report, because the monotonic clocks of two hosts cannot be compared.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """An agent's report of its node (``GET /node``), including its assessment of the primary."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Transaction outcomes, and parsing of the identifiers that select a transaction."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

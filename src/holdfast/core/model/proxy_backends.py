@@ -1,7 +1,5 @@
 """The report from which an agent knows the sessions of a proxy. ``pg_stat_activity`` does not tell them apart."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

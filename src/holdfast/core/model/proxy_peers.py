@@ -1,7 +1,5 @@
 """The requests that the proxy processes of a cluster send to each other."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel, Field

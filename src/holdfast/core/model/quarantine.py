@@ -1,7 +1,5 @@
 """DCS records of queries that may have crashed a primary."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -4,8 +4,6 @@ No result contains a control character, so each stays on one line. The SQL forms
 ``standard_conforming_strings``.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

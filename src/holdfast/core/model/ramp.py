@@ -1,7 +1,5 @@
 """Operator requests that control the admission ramp of all proxies through the DCS, and its progress."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """The messages that the agents of two regions exchange (docs/internals/regions.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """An agent's measurement of the replication between two regions (docs/admin/regions.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum

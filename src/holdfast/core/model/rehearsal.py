@@ -1,7 +1,5 @@
 """The results of rehearsals, which exercise what a failover will need while the cluster does not need it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

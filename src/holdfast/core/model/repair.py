@@ -1,7 +1,5 @@
 """The reports of agents about servers that do not do their job (`holdfast.ha.repair_ladder`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The primary agent's responses to a proxy that verifies commits or relays replication connections."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """Identity of the sender of an operator request, and related HTTP headers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The operator's choice of the retention period of backups (docs/internals/archiving.md#the-retention-period)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.json_record import JsonRecord

@@ -3,8 +3,6 @@
 Source: PostgreSQL manual, "The pg_hba.conf File".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final

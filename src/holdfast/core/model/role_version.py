@@ -4,8 +4,6 @@ Agents and proxies compute the state with the same expressions, from catalogs th
 does not depend on the objects or the settings of another role.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 _ROLE_STATE_SQL: Final = """concat_ws(':',

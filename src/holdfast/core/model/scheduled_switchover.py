@@ -1,7 +1,5 @@
 """DCS record of a scheduled switchover, which the primary's agent starts when it is due."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.core.model.cluster_state import NodeName

@@ -1,7 +1,5 @@
 """A type for secrets, which cannot be printed by accident, and their removal from texts."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Messages of ``/v1/activity``, through which the proxies learn a server's load and each other's throttling."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """The part of a server's configuration that clients depend on, and its comparison between nodes."""
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Iterable, Iterator, Mapping

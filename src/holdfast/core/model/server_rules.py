@@ -1,7 +1,5 @@
 """Detection of lock queues, low memory and I/O waits, in live samples and in the snapshot of a failing primary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Snapshot of a PostgreSQL server as observed by its agent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ Parameters in the startup packet take precedence over ``postgresql.conf``, ``ALT
 ``ALTER ROLE`` (PostgreSQL manual, "Setting Parameters"), and ``RESET`` returns to them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

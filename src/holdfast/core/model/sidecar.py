@@ -1,7 +1,5 @@
 """The credentials of the proxies that run beside an application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Defaults of PostgreSQL's parameters that depend on the host (docs/admin/sizing.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

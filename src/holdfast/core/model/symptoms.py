@@ -1,7 +1,5 @@
 """The form of findings in the event log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pydantic import JsonValue

@@ -1,7 +1,5 @@
 """The names and addresses of a cluster's processes, as commands discover them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace

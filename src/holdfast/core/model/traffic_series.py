@@ -1,7 +1,5 @@
 """Time series of completed, failed and held statements during an incident, built from proxy counters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The rules by which a volume grows, which the agent and the privileged helper both apply."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The WAL positions by which a proxy routes reads."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

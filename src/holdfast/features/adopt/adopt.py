@@ -4,8 +4,6 @@ The primary is prepared first, then each standby. A second run on the primary en
 the cluster state, so the agents start in a state that the failover protocol could have produced itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

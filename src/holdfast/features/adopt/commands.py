@@ -1,7 +1,5 @@
 """``holdfast adopt`` and ``holdfast cluster release``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each function leaves a valid configuration after every write, and can be repeated. All raise OSError.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping
@@ -79,7 +77,7 @@ def is_same_certificate(first: Path, second: Path) -> bool:
         found: list[bytes] = [
             re.findall(rb"BEGIN CERTIFICATE-+([^-]+)", path.read_bytes())[0] for path in (first, second)
         ]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     return found[0].split() == found[1].split()
 

@@ -1,7 +1,5 @@
 """SQL and file access on a server that no agent manages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """The plan that turns one node into a plain PostgreSQL server, which keeps running and replicating."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

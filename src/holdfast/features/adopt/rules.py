@@ -1,7 +1,5 @@
 """Decisions of an adoption: the reasons to refuse it, and the settings, rules and slots that it keeps."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final

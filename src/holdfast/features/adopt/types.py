@@ -1,7 +1,5 @@
 """Facts about a running server, the DCS records of an unfinished adoption, and plans."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Archiving, which retains WAL through a failover, and the repository's part in building a standby."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from holdfast.agent.assembly import NodeAssembly

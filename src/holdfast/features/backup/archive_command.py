@@ -4,8 +4,6 @@ With ``archive_mode = on``, a standby marks each segment that it receives as arc
 whether it is (manual, "Continuous Archiving in Standby"). A new primary therefore queues those segments again.
 """
 
-from __future__ import annotations
-
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.segments import LocalWal
 from holdfast.postgres.wal.timelines import find_upgrade_timeline

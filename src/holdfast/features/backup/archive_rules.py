@@ -1,7 +1,5 @@
 """Decisions of WAL archiving (docs/internals/archiving.md). Times are in monotonic milliseconds."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterator, Sequence

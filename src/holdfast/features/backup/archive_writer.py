@@ -1,7 +1,5 @@
 """Archiving by the primary of one committed epoch, or by the relay of a region that was demoted."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, replace

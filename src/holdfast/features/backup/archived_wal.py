@@ -1,7 +1,5 @@
 """Reading of the archive: its listing, a bounded local cache of segments, and searches with pg_waldump."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

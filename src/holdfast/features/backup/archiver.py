@@ -3,8 +3,6 @@
 Agents learn the archived LSN from each other's reports, so neither archiving nor retention depends on the DCS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

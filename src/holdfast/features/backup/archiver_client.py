@@ -1,7 +1,5 @@
 """Access to the agent's `Archiver` from the background process, which runs the backup jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Backup jobs, rescues and the delayed standby."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from holdfast.agent.assembly import BackgroundAssembly

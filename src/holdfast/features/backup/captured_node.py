@@ -1,7 +1,5 @@
 """An isolated server with the state of a failed node, including the commits that the failover discarded."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable

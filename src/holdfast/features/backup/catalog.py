@@ -1,7 +1,5 @@
 """The list of a repository's backups, and their removal. Neither needs a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

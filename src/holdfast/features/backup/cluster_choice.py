@@ -1,7 +1,5 @@
 """The choice among the clusters and major versions that have backups in one repository."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

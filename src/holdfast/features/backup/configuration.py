@@ -4,8 +4,6 @@ Each version is the immutable object ``configuration/<timeline>-<LSN>-<time>-<SH
 in ``configuration-index/`` is written after it and removed before it, and so reveals its loss.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

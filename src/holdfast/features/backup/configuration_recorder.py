@@ -1,7 +1,5 @@
 """The agent service that stores each change of the primary's configuration in one repository."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -95,7 +93,7 @@ class ConfigurationRecorder:
                 try:
                     self._entries = await self._read_entries()
                     self._change_count = count
-                except (DcsUnavailableError, BackupError):
+                except DcsUnavailableError, BackupError:
                     if is_required or self._entries is None:
                         raise
             current = StoredConfiguration(await run_on_disk_thread(self._read_files), self._entries or {})

@@ -1,7 +1,5 @@
 """Checks of the data in a restored, disposable server."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reading of the state of the backups from the DCS. `holdfast status` loads this module, so it imports little."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -44,7 +42,7 @@ async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None)
         stored = None if entry is None else ArchiveState.from_json(entry.value)
         second_archive = None if primary is None else primary.second_archive
         second_summary = None if second_archive is None else await read_summary(cluster, 2)
-    except (DcsUnavailableError, StoredStateError):
+    except DcsUnavailableError, StoredStateError:
         return None
     archive = primary.archive if primary and primary.archive else stored
     end_lsn = primary.position.lsn if primary and primary.position else None

@@ -4,8 +4,6 @@ The relay's agent writes segments into ``pg_wal``, where the startup process loo
 Either of two repositories can be ahead, so they are read as one archive, whose end is unknown while one of them fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

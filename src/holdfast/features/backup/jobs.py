@@ -4,15 +4,13 @@ The lock is one leased DCS key per job. Of two conflicting jobs, the one whose k
 `holdfast.features.backup.operations.run_job` is the command's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 from aiohttp import web
@@ -40,7 +38,6 @@ JOB_LEASE_S = 15
 """Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
 
 
-RequestT = TypeVar("RequestT")
 _KEPT_JOBS: Final = 20
 _LOCK_RETRIES: Final = 3
 
@@ -65,7 +62,7 @@ class JobRunner:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._starting = asyncio.Lock()
 
-    def register(
+    def register[RequestT](
         self,
         kind: str,
         request_type: type[RequestT],

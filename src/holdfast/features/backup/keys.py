@@ -4,8 +4,6 @@ pgBackRest encrypts its files with the passphrase. All other objects are age fil
 a random data key, which is stored in the repository as a Fernet token under a key derived from the passphrase.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
@@ -100,7 +98,7 @@ def unwrap_key(wrapped_key: str, passphrase: Secret) -> DataKey | None:
     salt, _, token = wrapped_key.partition(":")
     try:
         return DataKey(_derive_cipher(passphrase, bytes.fromhex(salt)).decrypt(token).decode())
-    except (InvalidToken, ValueError):
+    except InvalidToken, ValueError:
         return None
 
 

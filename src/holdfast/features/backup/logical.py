@@ -1,7 +1,5 @@
 """Logical backups: the output of pg_dump and pg_dumpall, streamed to and from ``logical/<label>/`` in a repository."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

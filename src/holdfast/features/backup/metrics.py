@@ -1,7 +1,5 @@
 """Metrics of the backups, which the primary's agent serves."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.api.monitoring.exposition import Metric, Samples, ms_to_seconds

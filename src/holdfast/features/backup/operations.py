@@ -3,8 +3,6 @@
 Other features use backups through this module, which therefore also exports some names of its neighbors.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -12,7 +10,6 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from types import NoneType
-from typing import TypeVar
 
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError, retry_on_timeout
 from holdfast.api.client import ClusterClient
@@ -62,11 +59,10 @@ DUMP_CATCH_UP_TIMEOUT_S = 10
 """Time for which a logical backup waits for the replay of a standby before it uses the primary."""
 
 
-T = TypeVar("T")
 MAX_RESTORE_POINT_BYTES = 63
 
 
-async def run_job(
+async def run_job[T](
     cluster: ClusterClient, node: str, kind: str, request: object, result_type: type[T], progress: JobProgress
 ) -> T:
     """Run a job on ``node``, or attach to an identical one on any node, and return its result.

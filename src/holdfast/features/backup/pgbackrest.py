@@ -1,7 +1,5 @@
 """pgBackRest (https://pgbackrest.org/command.html). Scheduling and continuity of the archive are not its concern."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

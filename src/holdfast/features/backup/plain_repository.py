@@ -1,7 +1,5 @@
 """Read-only access to a repository that pgBackRest wrote without Holdfast, and that has none of Holdfast's records."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial

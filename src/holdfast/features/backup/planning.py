@@ -3,8 +3,6 @@
 Segments are identified by number: the LSN divided by the segment size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

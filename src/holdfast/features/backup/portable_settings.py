@@ -1,17 +1,13 @@
 """Selection of the source's parameters that a copy can use on another host."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from holdfast.postgres.config_files import render_settings
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.programs import run_program
 from holdfast.system.files import write_durably
-
-T = TypeVar("T")
 
 _SOURCE_ONLY: Final = re.compile(
     r"archive_(mode|command|library|cleanup_command)|restore_command|recovery_(end_command|min_apply_delay|target\w*)"
@@ -38,7 +34,7 @@ def omit_source_only(settings: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in settings.items() if not _SOURCE_ONLY.fullmatch(name)}
 
 
-async def find_rejected(items: Sequence[T], find_error: Callable[[list[T]], Awaitable[str | None]]) -> dict[T, str]:
+async def find_rejected[T](items: Sequence[T], find_error: Callable[[list[T]], Awaitable[str | None]]) -> dict[T, str]:
     """Return the items without which ``find_error`` accepts the others, each with its error, by bisection.
 
     The result is empty if the error does not depend on the items.

@@ -10,8 +10,6 @@ Replay runs without hot standby and ends with a promotion. It therefore does not
 parameters of the source, and no lock of an unfinished transaction remains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -17,8 +17,6 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 No WAL leads across pg_upgrade, so an in-place upgrade begins another part, ``<cluster name>-<cluster ID>.<major>/``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets
@@ -28,7 +26,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.errors import (
@@ -61,7 +59,6 @@ PIN_REMOVAL_TIMEOUT_S = 10
 """Time for which a restore that has ended or was cancelled waits for a repository that may hang."""
 
 
-RecordT = TypeVar("RecordT", bound=JsonRecord)
 PIN_LIFETIME_S = 3 * 86400
 """Time after which the pin of a restore that was killed has no effect."""
 _SECOND_NAME = "second-repository"
@@ -214,7 +211,9 @@ class Repository:
                 if name.startswith(f"{directory}/{label}."):
                     await self.store.delete(name)
 
-    async def _read_records(self, directory: str, record_type: type[RecordT]) -> tuple[list[RecordT], set[str]]:
+    async def _read_records[RecordT: JsonRecord](
+        self, directory: str, record_type: type[RecordT]
+    ) -> tuple[list[RecordT], set[str]]:
         """Return the records, and the labels of the damaged ones, which must not prevent a restore."""
         records = []
         unreadable = set()
@@ -345,7 +344,9 @@ async def prepare_engine(settings: BackupSettings, major: int, work_dir: Path) -
         raise HostEnvironmentError(f"could not create {work_dir}: {error.strerror}. Check its parent") from error
 
 
-async def _read_record(store: ObjectStore, name: str, record_type: type[RecordT]) -> RecordT | None:
+async def _read_record[RecordT: JsonRecord](
+    store: ObjectStore, name: str, record_type: type[RecordT]
+) -> RecordT | None:
     raw = await store.get(name)
     if raw is None:
         return None

@@ -1,7 +1,5 @@
 """Restore of a repository into the first node of a new cluster, which its agent then creates."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The configuration of a restored cluster: the source's, without what cannot or must not be used on new hosts."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Every decision follows from the `BackupSummary`, so a new primary or a restarted
 Times are in Unix milliseconds.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Creation of a standby's data directory from the repository, which spares the primary a base backup."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Complete WAL segments of a history, and their transfer between agents."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

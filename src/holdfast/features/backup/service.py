@@ -3,15 +3,13 @@
 Every agent evaluates the schedule itself, and the job lock lets one of them act.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 from aiohttp import web
@@ -71,7 +69,6 @@ BACKUP_SCHEDULE_INTERVAL_S = 10
 JOB_POLL_INTERVAL_S = 0.2
 
 
-T = TypeVar("T")
 _JobFunction = Callable[[BackupRequest, JobProgress], Awaitable[object]]
 _MAX_ERROR_LENGTH: Final = 1000
 
@@ -302,7 +299,7 @@ class BackupService:
     def _record(self, event: str, **detail: str | int) -> None:
         self._agent.event_log.record(event, self._agent.epoch, None, timestamp=None, repo=self._number, **detail)
 
-    async def _run_as_primary(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _run_as_primary[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work``, and cancel it with `NotPrimaryError` when this node's epoch ends."""
         agent = self._agent
         epoch = self._agent.epoch

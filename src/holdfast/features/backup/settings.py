@@ -1,7 +1,5 @@
 """Settings of backups and of the WAL archive."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """The backups and the delayed standbys in ``holdfast status``."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The objects of a repository, in a directory or in remote storage, optionally encrypted with age."""
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -14,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.features.backup.engines.options import build_storage_options, build_variables, extract_error
@@ -28,7 +26,6 @@ from holdfast.system.file_status import is_directory
 from holdfast.system.files import make_directory, open_atomically, sync_directory
 from holdfast.system.storage.encryption import Readable, Writable
 
-T = TypeVar("T")
 _CHUNK_BYTES = 1024 * 1024
 _FIRST_TIMEOUT_S = 1
 """pgBackRest retries a refused connection for several times its timeout, so the first attempt has a short one."""
@@ -312,7 +309,7 @@ class ObjectStore:
     async def delete_directory(self, directory: str) -> None:
         await self._call("remove", directory, partial(self.backend.delete_directory, self.prefix + directory))
 
-    async def _call(self, action: str, name: str, function: Callable[[], T]) -> T:
+    async def _call[T](self, action: str, name: str, function: Callable[[], T]) -> T:
         with self._report_errors(action, name):
             return await run_on_disk_thread(function)
 

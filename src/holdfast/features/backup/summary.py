@@ -1,7 +1,5 @@
 """The summary of a repository in the DCS, from which the schedule, `holdfast status` and the metrics are derived."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ in-place one, and uses an existing ``pg_tblspc/OID``, which can be a link (``cre
 tablespace.c, since 14.5). The layouts are those of access/xlogrecord.h and access/xlog_internal.h.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from itertools import islice

@@ -1,7 +1,5 @@
 """Resolution of a restore target into a plan, by searching the archived WAL where necessary."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Timeouts and intervals that several modules of this feature share. They are not settings."""
 
-from __future__ import annotations
-
 BACKUP_LISTING_TIMEOUT_MS = 120_000
 ISOLATED_QUERY_TIMEOUT_S = 10
 """Time for a catalog query on the delayed standby or a temporary server, which a replayed lock may block."""

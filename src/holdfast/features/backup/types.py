@@ -1,7 +1,5 @@
 """Records that are stored in a backup repository. Times are in Unix milliseconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Verification: a real restore of one backup, and a check of every file that any other restore would need."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator, Sequence

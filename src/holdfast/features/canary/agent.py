@@ -1,7 +1,5 @@
 """The change on a canary, which a promotion must remove first. The command observes and decides."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import NodeAssembly
 from holdfast.features.canary.service import AgentControls, TrialService, build_route
 

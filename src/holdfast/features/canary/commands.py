@@ -1,7 +1,5 @@
 """``holdfast config canary``."""
 
-from __future__ import annotations
-
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster

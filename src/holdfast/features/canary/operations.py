@@ -1,7 +1,5 @@
 """The procedure of a canary: apply a change to one standby, compare it with the others, and keep or roll it back."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The description of a change for a canary, and the conditions under which it can be tested."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

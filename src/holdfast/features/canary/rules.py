@@ -6,8 +6,6 @@ the control's reads beyond the reference, which cancels noise that both have in 
 differences finds harm only if it persists (the method of batch means; Law, Simulation Modeling and Analysis, ch. 9).
 """
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The agent's part of a canary: it applies the change, and removes it unless the command confirms it in time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

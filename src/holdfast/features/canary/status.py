@@ -1,7 +1,5 @@
 """The result of a recent canary in ``holdfast status``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from holdfast.api.client import ClusterClient

@@ -1,7 +1,5 @@
 """The command's control of the proxies: it sets the canary's share, and collects their measurements."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

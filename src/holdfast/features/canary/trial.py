@@ -1,7 +1,5 @@
 """The option ``--canary`` of ``holdfast config`` and ``holdfast restart``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial, wraps

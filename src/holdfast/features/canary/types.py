@@ -1,7 +1,5 @@
 """Measurements and results of a canary, and the requests to its agent."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field

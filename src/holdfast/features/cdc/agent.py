@@ -1,7 +1,5 @@
 """The copies of logical slots, which an election counts and a promotion checks."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from holdfast.agent.assembly import NodeAssembly

@@ -1,7 +1,5 @@
 """Operator functions for logical slots."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.api.agent_client import AgentUnavailableError

@@ -1,7 +1,5 @@
 """The primary's part: it identifies slots, watches their consumers, records gaps and answers the standbys."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping

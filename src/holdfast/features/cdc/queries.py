@@ -1,7 +1,5 @@
 """SQL and file access to the logical slots of one server. Functions raise `PostgresError` and `OSError`."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Mapping
@@ -73,7 +71,7 @@ def read_unrecorded(layout: InstanceLayout) -> dict[str, WalPosition | None]:
     for name in list_persistent(layout):
         try:
             marker = SlotMarker.from_json((layout.data_dir / "pg_replslot" / name / MARKER_FILE).read_bytes())
-        except (FileNotFoundError, StoredStateError):
+        except FileNotFoundError, StoredStateError:
             if not TABLE_SYNC_NAME.fullmatch(name):
                 slot_ids[name] = None
         else:

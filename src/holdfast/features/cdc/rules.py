@@ -1,7 +1,5 @@
 """Decisions about logical slots: readiness of a copy, gaps, stalled consumers and the restart of a standby."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

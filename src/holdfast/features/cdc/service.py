@@ -1,7 +1,5 @@
 """Agent service that keeps the primary's logical slots on every promotable standby, and watches their consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A slot that has the primary's name is never ahead of the consumer: it is either 
 copied from a temporary slot once the consumer has passed that slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from dataclasses import dataclass

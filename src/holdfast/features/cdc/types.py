@@ -1,7 +1,5 @@
 """Logical slots as the servers, the agents and the DCS describe them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """The console's static pages, which must load even while the background process does not respond."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import NodeAssembly
 from holdfast.features.console.site import build_site
 

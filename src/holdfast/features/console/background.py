@@ -1,7 +1,5 @@
 """The console's data on a node."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import BackgroundAssembly
 from holdfast.api.collector import LocalCollector
 from holdfast.features.console.collector import SECTIONS

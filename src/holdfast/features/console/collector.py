@@ -3,8 +3,6 @@
 A collector has the operator token, so a section must return nothing that needs more than the read-only right.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The present health of each etcd member. The rehearsals, which the status uses, can be half a minute old."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from http import HTTPStatus
@@ -45,5 +43,5 @@ async def _check_health(http: aiohttp.ClientSession, url: str) -> str:
     try:
         async with http.get(f"{url}/health", timeout=timeout, allow_redirects=False) as response:
             return "healthy" if response.status == HTTPStatus.OK else "unhealthy"
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         return "no response"

@@ -4,8 +4,6 @@ A collector (`holdfast.api.collector`) queries the cluster and renders the data 
 loop, so that no viewer can delay it. All viewers share the results, which are collected only while there are viewers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The newest sessions of each node, so that a slow node neither delays the others nor disappears from the console."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import asdict

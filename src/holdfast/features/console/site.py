@@ -1,7 +1,5 @@
 """The console's static files, and the origins that may use an agent's API from a browser."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The console on a witness, which starts a collector process while there are viewers."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import WitnessAssembly
 from holdfast.api.collector import Collector
 from holdfast.features.console.service import ConsoleService

@@ -4,8 +4,6 @@ PostgreSQL has the agent's user, so no request is trusted. A request names no co
 come from a file of root's and from the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Settings of the virtual address."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final

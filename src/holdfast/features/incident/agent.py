@@ -1,7 +1,5 @@
 """The capture of a failed node and the analysis of its divergent WAL, both before it rejoins."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from holdfast.agent.assembly import NodeAssembly

@@ -3,8 +3,6 @@
 Only the event log and the lost transaction reports are used, so the analysis can be repeated at any time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A cause needs evidence that a quiet day lacks (docs/internals/incident-analysis.
 changes have the other observations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Configuration changes before an incident, without values that may contain secrets."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Manifest of a capture: the diagnostic copy of a failed node, taken before the node is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Loading of incidents from the event log and the agents' lost transaction reports."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ moment can be seconds late, as when the proxy's etcd member has failed too. Wall
 each other, within the limits that a single proxy's measurement sets.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

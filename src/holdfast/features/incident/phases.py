@@ -1,7 +1,5 @@
 """Duration of the phases of a failover, computed from the event log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from holdfast.core.model.event import Event

@@ -3,8 +3,6 @@
 The letters of the steps spell FAILOVER. Each step ends with evidence or with the reason why it was not done.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Incident reports in HTML and Markdown."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Settings of captures, of the salvage of lost transactions, and of recovery objectives."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Impact of an incident on the service level objectives (RTO, RPO, availability), overall and per traffic class."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final

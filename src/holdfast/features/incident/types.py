@@ -1,7 +1,5 @@
 """The types of incidents that other features use."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from holdfast.features.incident.analysis import Incident

@@ -1,7 +1,5 @@
 """A witness's answer that it has no lost transactions and no captures, which differs from a refusal."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import WitnessAssembly
 from holdfast.features.incident.capture import service as capture
 from holdfast.features.incident.lost import service as lost

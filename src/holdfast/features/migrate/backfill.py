@@ -1,7 +1,5 @@
 """An UPDATE or DELETE that the file asks to run in batches of consecutive keys."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

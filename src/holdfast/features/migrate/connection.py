@@ -1,7 +1,5 @@
 """The connection string of a migration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Final

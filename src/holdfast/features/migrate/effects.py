@@ -1,7 +1,5 @@
 """The observed effects of statements on a copy of the schema."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from typing import Any, Final

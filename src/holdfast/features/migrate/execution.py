@@ -1,7 +1,5 @@
 """The execution of one transaction of a file, exactly once."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A key is added as NOT VALID, which reads no rows, and is validated after the com
 they do in psql. This module provides the proof that the validation will succeed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

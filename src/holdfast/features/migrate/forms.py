@@ -1,7 +1,5 @@
 """The observed effects of a transaction, and the online form that is derived from them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

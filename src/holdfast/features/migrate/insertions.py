@@ -1,7 +1,5 @@
 """The INSERT statements that are known to use only the tables that they name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import postgast

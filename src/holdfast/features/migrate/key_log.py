@@ -5,8 +5,6 @@ triggers log the keys that clients write or remove. All rows are examined once, 
 tables are locked. A violation fails the migration, as it does in psql.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The unique keys by which a table is processed in ranges. A key's value is a list of SQL literals."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The operator's functions: run, contract and abort a migration, and list the finished ones."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

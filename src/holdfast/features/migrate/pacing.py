@@ -1,7 +1,5 @@
 """Pacing of batches by replica lag and client latency."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The size of batches and the pauses between them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ A transaction that would block clients for long is run twice: as written, and in
 The form is accepted only if pg_dump finds no difference.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import re

@@ -1,7 +1,5 @@
 """The work before an online transaction, and the removal of what it leaves. Both can be repeated."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 from typing import Final

@@ -4,8 +4,6 @@ Each transaction's ID is recorded before its statements run. After an interrupti
 shows how far the database has come, even if an asynchronous failover has lost some of them.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import asdict, dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@ The stored copies of the DCS lag behind the commits, and can also be ahead of th
 the LSNs between which its migration changed the database, and these decide.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 Columns are identified by their numbers on the copy of the schema, which a rename does not change.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Final

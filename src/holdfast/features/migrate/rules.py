@@ -6,8 +6,6 @@ table: the statements run on an empty table, which is then exchanged for a copy 
 These rules guarantee that the rows are the same. The planner proves on a copy that the schema is the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

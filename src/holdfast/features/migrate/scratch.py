@@ -5,8 +5,6 @@ statements for the real tables are derived from a copy, so it lacks the code of 
 alter every object there. Even a restore evaluates calls with constant arguments, and the checks of domains in literals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,13 +1,11 @@
 """The database session of a migration, whose transactions give way to clients and are then repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg.pq import TransactionStatus
@@ -28,7 +26,6 @@ MIGRATION_IDLE_TIMEOUT_MS = 20_000
 """Time after which the server ends a transaction of a migration that has stopped responding, and releases its locks."""
 
 
-T = TypeVar("T")
 Row = tuple[Any, ...]
 
 CATALOG_PATH: Final = "pg_catalog, pg_temp"
@@ -191,7 +188,7 @@ class MigrationSession:
         finally:
             self.connection.remove_notice_handler(show)
 
-    async def own_transaction(self, work: Callable[[], Awaitable[T]], *, end: str = "COMMIT") -> T:
+    async def own_transaction[T](self, work: Callable[[], Awaitable[T]], *, end: str = "COMMIT") -> T:
         """Run Holdfast's own statements in a `transaction`, with only the built-in functions in the search path."""
         begin = f"{OWN_BEGIN}; {_OWN_SETTINGS}; SET LOCAL search_path = {CATALOG_PATH}"
         return await self.transaction(work, begin=begin, end=end)
@@ -205,7 +202,7 @@ class MigrationSession:
 
         await self.transaction(work, begin=f"{OWN_BEGIN}; {_OWN_SETTINGS}")
 
-    async def transaction(self, work: Callable[[], Awaitable[T]], *, begin: str, end: str = "COMMIT") -> T:
+    async def transaction[T](self, work: Callable[[], Awaitable[T]], *, begin: str, end: str = "COMMIT") -> T:
         """Run ``work`` with the lock timeout, and repeat it after a conflict. It may call `end` itself.
 
         Raises `WaitError` after ``lock_wait_s``. If the connection is lost, the outcome is unknown.

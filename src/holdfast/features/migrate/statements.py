@@ -1,11 +1,9 @@
 """A file's statements and transactions as psql runs them, found with PostgreSQL's parser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import postgast
 from postgast import pg_query_pb2 as ast
@@ -13,7 +11,7 @@ from postgast import pg_query_pb2 as ast
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.migrate.types import MigrationRefusedError
 
-Node: TypeAlias = Any
+type Node = Any
 """A message of the parse tree (PostgreSQL's ``parsenodes.h``)."""
 
 DIRECT: Final = "direct"

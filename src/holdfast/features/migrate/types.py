@@ -1,7 +1,5 @@
 """The limits, results and errors of a migration."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The first response, which restricts writes before a full disk or a lagging standby prevents a failover."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from holdfast.agent.assembly import NodeAssembly

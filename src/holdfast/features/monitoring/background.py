@@ -1,7 +1,5 @@
 """The activity history, statistics, limits of traffic classes, index advice and the checks."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import BackgroundAssembly
 from holdfast.api.collector import LocalCollector
 from holdfast.features.monitoring.activity import service as activity

@@ -1,7 +1,5 @@
 """The section of an incident report on the activity before the incident."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from markupsafe import Markup

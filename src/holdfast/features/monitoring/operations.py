@@ -1,7 +1,5 @@
 """The operator functions of monitoring that other features use."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from holdfast.api.client import ClusterClient

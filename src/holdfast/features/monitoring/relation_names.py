@@ -1,7 +1,5 @@
 """Names for the relations in pg_locks, which lists the OIDs of all databases."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The diagnosis and the results of the scheduled checks in ``holdfast status``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from holdfast.cluster.status import StatusPart

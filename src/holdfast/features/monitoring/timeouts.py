@@ -1,7 +1,5 @@
 """Timeouts and intervals that several modules of this feature share. They are not settings."""
 
-from __future__ import annotations
-
 SCHEDULED_CHECKS_TIMEOUT_S = 1800.0
 SCHEDULED_CHECKS_WAIT_S = 20.0
 """Time for which `holdfast check` waits for new results of the scheduled checks before it shows earlier ones."""

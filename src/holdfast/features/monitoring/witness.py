@@ -1,7 +1,5 @@
 """The facts about a witness's host."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import WitnessAssembly
 from holdfast.features.monitoring.doctor.service import build_route
 

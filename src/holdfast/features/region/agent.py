@@ -1,7 +1,5 @@
 """The lag and the configuration of the other region, which a promotion of this one depends on."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import NodeAssembly
 from holdfast.features.region.config_copier import RegionConfigCopier
 from holdfast.features.region.lag_monitor import RegionLagMonitor

@@ -1,7 +1,5 @@
 """The check of a node before two regions are paired."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import BackgroundAssembly
 from holdfast.features.region.service import build_route
 

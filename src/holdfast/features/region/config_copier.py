@@ -1,7 +1,5 @@
 """Service that copies the primary region's cluster-wide PostgreSQL configuration to the standby region."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The primary measures the lag on its monotonic clock, and the standby region repe
 Wall clocks are compared only without it, to obtain the age of the last replicated commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum

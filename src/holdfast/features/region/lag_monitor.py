@@ -1,7 +1,5 @@
 """Service that measures the lag between the regions, and reports their findings."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The functions behind ``holdfast region``. All can be repeated after an interruption, and raise `HoldfastError`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -105,7 +103,7 @@ async def _describe_missing_agents(cluster: ClusterClient) -> list[str]:
     try:
         await cluster.read_cluster_state()
         await cluster.discover()
-    except (DcsUnavailableError, ConfigurationError):
+    except DcsUnavailableError, ConfigurationError:
         return [f"waiting for the etcd and the agents of {cluster.name}"]
     reports = await cluster.fetch_required_reports(*cluster.nodes, *cluster.witnesses)
     return [f"waiting for the agent of {name}" for name, report in reports.items() if report is None]

@@ -1,7 +1,5 @@
 """The checks before ``holdfast region add``. They change nothing, and report all reasons for a refusal together."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator

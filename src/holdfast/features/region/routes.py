@@ -1,7 +1,5 @@
 """The feature's routes in the agent's HTTP API."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.api.openapi import Operation

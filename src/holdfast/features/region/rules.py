@@ -1,7 +1,5 @@
 """The decisions of ``holdfast region``, and the content of its status (pure)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any
 

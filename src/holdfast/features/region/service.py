@@ -1,7 +1,5 @@
 """The agent's route that checks a node before two regions are paired."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 

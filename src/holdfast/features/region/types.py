@@ -1,7 +1,5 @@
 """The state of a region as a command sees it, and the results of the commands."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The injection of a game day's fault, which only the agent's own process can do. The rest is in `background`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Final

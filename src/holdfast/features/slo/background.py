@@ -1,7 +1,5 @@
 """The schedule, the checks and the results of game days."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import BackgroundAssembly
 from holdfast.cluster.status import load_status_parts
 from holdfast.features.slo.service import GameDayService, build_route

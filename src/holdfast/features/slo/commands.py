@@ -1,7 +1,5 @@
 """``holdfast status slo`` and ``holdfast cluster game-day``."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

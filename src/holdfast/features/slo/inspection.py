@@ -1,7 +1,5 @@
 """Inspection of the whole cluster before and after a game day."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from holdfast.api.client import ClusterClient

@@ -1,7 +1,5 @@
 """Operator functions for objectives and game days. All raise `DcsUnavailableError` and `StoredStateError`."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

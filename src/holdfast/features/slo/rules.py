@@ -1,7 +1,5 @@
 """Evaluation of the objectives, and selection and evaluation of game days. Times are Unix milliseconds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 

@@ -4,13 +4,11 @@ The primary's agent records a game day in the DCS and then injects the fault. Th
 afterwards finds that record and completes it, so the result does not depend on any one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from textwrap import shorten
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from aiohttp import web
@@ -43,9 +41,6 @@ from holdfast.system.clock import monotonic_ms
 log = structlog.get_logger(__name__)
 
 GAME_DAY_POLL_INTERVAL_S = 2.0
-
-
-T = TypeVar("T")
 
 
 class GameDayService:
@@ -189,7 +184,7 @@ class GameDayService:
         self._revision = revision
         self._read_in_epoch = epoch
 
-    async def _inspect(self, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
+    async def _inspect[T](self, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
         """Run ``operation`` like a command."""
         cluster = ClusterClient(build_client_settings(self._agent.settings))
         try:

@@ -1,7 +1,5 @@
 """Settings of game days: their faults and their schedule."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,6 +1,4 @@
 """Timeouts and intervals that several modules of this feature share. They are not settings."""
 
-from __future__ import annotations
-
 GAME_DAY_RECOVERY_TIMEOUT_MS = 1_800_000
 """Time after which a game day fails unless the cluster is healthy again."""

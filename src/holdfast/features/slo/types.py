@@ -1,7 +1,5 @@
 """The report on the objectives, and the history of game days. Times are Unix milliseconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final

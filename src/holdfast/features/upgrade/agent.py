@@ -1,7 +1,5 @@
 """An upgrade in place, which takes the server from the HA loop, and the fence that decides whether it is writable."""
 
-from __future__ import annotations
-
 from holdfast.agent.assembly import NodeAssembly
 from holdfast.core.config.settings import NodeSettings
 from holdfast.features.upgrade.in_place.service import UpgradeService, build_routes, recover_directory

@@ -7,8 +7,6 @@ Generated columns are not replicated: each server computes them (manual, "Genera
 disagree, as ``to_tsvector`` does for some words. They are therefore hashed apart from the stored values.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace

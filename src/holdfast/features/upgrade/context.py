@@ -1,7 +1,5 @@
 """The two clusters of a major upgrade, as its steps see them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The cutover and the rollback of an upgrade, which are one operation in opposite directions, and its status."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -3,8 +3,6 @@
 See docs/internals/decisions/2026-12-26-upgrade-fence.md. All functions raise `DcsUnavailableError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 

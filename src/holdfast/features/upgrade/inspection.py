@@ -1,7 +1,5 @@
 """The worker's access to the source's primary, for the preflight and the physical copy."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import PurePath

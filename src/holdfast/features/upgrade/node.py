@@ -3,8 +3,6 @@
 PostgreSQL manual, "pg_upgrade"; the recovery follows "pg_createsubscriber", "How It Works".
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

@@ -7,8 +7,6 @@ table waits for all of them. Its one row is replicated, and shows how far a subs
 See docs/internals/decisions/2026-12-26-upgrade-fence.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """The procedure of a major upgrade: its steps, and the functions behind ``holdfast upgrade major``."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

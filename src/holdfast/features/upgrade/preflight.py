@@ -1,7 +1,5 @@
 """The checks before a major upgrade. They change no data, and report all reasons for a refusal together."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress

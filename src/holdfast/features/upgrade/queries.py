@@ -1,13 +1,11 @@
 """The SQL of an upgrade's logical replication and fence, on the primary of one cluster."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -44,7 +42,6 @@ from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, Connection, connect, format_error
 from holdfast.system.tasks import gather_all
 
-T = TypeVar("T")
 SequenceStates = dict[str, dict[str, tuple[int, bool]]]
 """``last_value`` and ``is_called``, by database and sequence."""
 
@@ -138,7 +135,7 @@ class ReplicatedDatabases:
             for session in (self._shared, *self._sessions.values(), *self._snapshots.values()):
                 await session.aclose()
 
-    async def _for_each(self, action: Callable[[_FencedSession], Awaitable[T]]) -> dict[str, T]:
+    async def _for_each[T](self, action: Callable[[_FencedSession], Awaitable[T]]) -> dict[str, T]:
         return dict(zip(self._sessions, await gather_all(map(action, self._sessions.values())), strict=True))
 
     async def find_refusals(self) -> list[Refusal]:

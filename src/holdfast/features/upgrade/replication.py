@@ -3,8 +3,6 @@
 All are idempotent, and raise `HoldfastError`.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

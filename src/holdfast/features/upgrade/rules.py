@@ -1,7 +1,5 @@
 """Rules of a major upgrade: the conditions that prevent it, and the configuration of the target (pure)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 

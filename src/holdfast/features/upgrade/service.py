@@ -1,7 +1,5 @@
 """Agent service that makes the primary's fence follow the DCS record, also after a command was killed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import structlog

@@ -1,11 +1,9 @@
 """A session in a replicated database, and the statements that an upgrade and an import share."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -22,9 +20,8 @@ from holdfast.postgres.owner_login import create_login
 from holdfast.postgres.session import Connection, NoResponseError, format_error
 from holdfast.system.waiting import Wait
 
-T = TypeVar("T")
 Rows = list[tuple[Any, ...]]
-_Read = Callable[[Connection, Connection, int, tuple[str, str], str], Awaitable[T]]
+type _Read[T] = Callable[[Connection, Connection, int, tuple[str, str], str], Awaitable[T]]
 """Reads a relation, given the sessions of its owner and of the superuser, its OID, its name and its ``relkind``."""
 
 _TIMEOUTS: Final = CutoverTimeouts()
@@ -124,7 +121,7 @@ class Session:
                 return False
         return True
 
-    async def retry_locks(self, relation: str, attempt: Callable[[str], Awaitable[T]]) -> T:
+    async def retry_locks[T](self, relation: str, attempt: Callable[[str], Awaitable[T]]) -> T:
         """Repeat ``attempt``, which begins with the given statement, while ``relation`` is in use.
 
         Clients queue behind a waiting lock request, so each wait is short.
@@ -151,7 +148,9 @@ class Session:
         return PostgresError(f"database {self.database}: {subject} by {names}. End long transactions and try again")
 
 
-async def read_as_owners(snapshot: Session, relations: Rows, read: _Read[T], lock_timeout_ms: int = 0) -> dict[str, T]:
+async def read_as_owners[T](
+    snapshot: Session, relations: Rows, read: _Read[T], lock_timeout_ms: int = 0
+) -> dict[str, T]:
     """Call ``read`` for each of ``relations`` (see `objects.TABLES`), as of the transaction of ``snapshot``."""
     set_timeout = f"SET LOCAL lock_timeout = {lock_timeout_ms:d}"
     exported = await snapshot.fetch_value(f"{set_timeout}; SELECT pg_export_snapshot()")
@@ -233,5 +232,5 @@ async def set_sequences(session: Session, batch: list[tuple[str, int, bool]]) ->
     await session.fetch(query, *map(list, zip(*batch, strict=True)))
 
 
-def split_sequences(items: list[T]) -> list[list[T]]:
+def split_sequences[T](items: list[T]) -> list[list[T]]:
     return [items[i : i + _SEQUENCES_PER_STATEMENT] for i in range(0, len(items), _SEQUENCES_PER_STATEMENT)]

@@ -1,7 +1,5 @@
 """Timeouts and intervals that several modules of this feature share. They are not settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

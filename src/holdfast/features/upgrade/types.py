@@ -1,7 +1,5 @@
 """Data types of a major upgrade (pure)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

@@ -3,8 +3,6 @@
 See docs/internals/decisions/2026-12-28-upgrade-untrusted-code.md.
 """
 
-from __future__ import annotations
-
 from string import Template
 from typing import Final
 

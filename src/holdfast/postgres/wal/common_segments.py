@@ -4,8 +4,6 @@ A rewound server replays from the redo point of the last common checkpoint. A bu
 and pg_rewind deletes the target's files that the source lacks. All functions block.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

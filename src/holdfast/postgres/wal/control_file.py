@@ -1,7 +1,5 @@
 """The control file and the end of WAL of a stopped server."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque

@@ -4,8 +4,6 @@ The format depends on the version: `DELETE off 2` (14, 15) or `DELETE xmax: 740,
 15 do not print the offsets of a MULTI_INSERT.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -6,8 +6,6 @@ although its files are newer. It then shows inconsistent data, or fails with "WA
 Without the value, it first replays all of ``pg_wal``, like any crashed primary (xlogrecovery.c, InitWalRecovery).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

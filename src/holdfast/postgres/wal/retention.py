@@ -5,8 +5,6 @@ from their own positions, so a primary that continues asynchronously could remov
 to be cloned.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from holdfast.core.model.lsn import Lsn

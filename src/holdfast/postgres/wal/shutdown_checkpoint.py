@@ -4,8 +4,6 @@ The control file is trusted only if the checkpoint record matches it, has a vali
 that is killed during startup can write WAL before it updates the control file.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from dataclasses import dataclass

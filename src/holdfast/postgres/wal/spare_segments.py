@@ -4,8 +4,6 @@ At a promotion, PostgreSQL removes the segments beyond the end of WAL one by one
 (``RemoveNonParentXlogFiles`` in xlog.c). A busy standby has hundreds of them, and clients wait meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -4,8 +4,6 @@ A promotion must create the timeline whose ID equals the epoch. PostgreSQL picks
 *placeholder* history files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 The format depends on the version: `MULTI_INSERT 3 tuples` (14, 15) or `MULTI_INSERT ntuples: 3` (16 and later).
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

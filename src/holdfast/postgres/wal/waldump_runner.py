@@ -4,8 +4,6 @@ pg_waldump prints logical message prefixes and prepared transaction names unesca
 resemble records in them, so a newline does not always end a record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

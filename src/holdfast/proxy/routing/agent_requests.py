@@ -74,7 +74,7 @@ class AgentRequests:
         """
         task = asyncio.create_task(self._send(api_url, path, body, headers or self.token.headers))
         try:
-            await asyncio.wait([task])  # since Python 3.14, asyncio.shield logs the error of an abandoned task
+            await asyncio.wait([task])  # asyncio.shield would log the error of an abandoned task
         except asyncio.CancelledError:
             self._abandon(task)
             raise

@@ -1,7 +1,5 @@
 """Template compilation, formatting filters and file output for reports."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from importlib import resources

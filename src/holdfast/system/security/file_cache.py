@@ -1,12 +1,10 @@
 """Values that are loaded from files and follow changes to them."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 
@@ -14,13 +12,12 @@ from holdfast.core.model.errors import ConfigurationError
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 RETRY_INTERVAL_S: Final = 5.0
 """Time after which unusable files are tried again although they have not changed."""
 
 
-class FileCache(Generic[T]):
+class FileCache[T]:
     """The result of ``load``, which runs again when one of ``paths`` has changed.
 
     If it then raises `ConfigurationError`, the previous value stays in use, so that a certificate and its key can be

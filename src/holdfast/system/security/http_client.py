@@ -1,7 +1,5 @@
 """HTTP sessions for requests to agents, witnesses and proxies."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import Any

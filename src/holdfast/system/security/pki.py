@@ -3,8 +3,6 @@
 Only commands import this module: `cryptography` would add to the memory of every long-running process.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field

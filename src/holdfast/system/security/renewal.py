@@ -1,7 +1,5 @@
 """Certificate files that the private CA issues and renews."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

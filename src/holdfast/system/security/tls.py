@@ -1,7 +1,5 @@
 """The TLS contexts of a process, built from its ``[tls]`` section and reloaded when the files change."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import time
@@ -159,7 +157,7 @@ def check_validity_period(cert_file: Path) -> str | None:
 
     try:
         certificate = x509.load_pem_x509_certificate(cert_file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if time.time() < certificate.not_valid_before_utc.timestamp():
         return _NOT_YET_VALID

@@ -1,7 +1,5 @@
 """Bearer tokens of the HTTP API (RFC 6750)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Public-key encryption with age (https://age-encryption.org/v1). A node cannot decrypt its captures."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Access to S3-compatible storage, using the optional obstore package."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import ssl

@@ -1,7 +1,5 @@
 """`holdfast restore`, the cluster that the agents then create, and restores from and with plain pgBackRest."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator

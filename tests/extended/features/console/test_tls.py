@@ -1,7 +1,5 @@
 """The web console of a cluster with TLS and a witness."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.async_api import expect
 

@@ -1,7 +1,5 @@
 """Agents and proxies that run as in pods: with shared files and certificates, changing addresses, and no DNS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

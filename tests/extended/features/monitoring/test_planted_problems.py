@@ -1,7 +1,5 @@
 """Planted problems on a cluster with the default thresholds: ``holdfast check`` and the console name the cause."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

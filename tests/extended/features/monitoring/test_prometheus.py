@@ -1,7 +1,5 @@
 """Real Prometheus and Alertmanager, on unmodified exported files, for a cluster with TLS and a witness."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

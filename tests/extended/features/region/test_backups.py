@@ -1,7 +1,5 @@
 """Backups, archiving and logical slots of two local regions that change their roles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

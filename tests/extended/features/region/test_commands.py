@@ -1,7 +1,5 @@
 """Refusals, repetitions and fencing of the region commands on local clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

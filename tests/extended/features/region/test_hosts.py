@@ -1,7 +1,5 @@
 """The documented addition of a region and the disaster recovery runbook, on real hosts with TLS."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

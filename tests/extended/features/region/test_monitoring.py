@@ -1,7 +1,5 @@
 """The status, metrics, diagnosis, console and incidents of two real regions, through an outage and a promotion."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The promotion of a region whose relay reads the other region's archive from S3."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Routine commands in a pair of regions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

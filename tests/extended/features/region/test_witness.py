@@ -1,7 +1,5 @@
 """Two regions that each have two nodes and a witness."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.api.requests import send_request

@@ -1,7 +1,5 @@
 """Cutovers and rollbacks that are interrupted, on local clusters of two major versions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

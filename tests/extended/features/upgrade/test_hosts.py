@@ -1,7 +1,5 @@
 """The documented upgrade on real hosts, which share no files and use TLS with two CAs."""
 
-from __future__ import annotations
-
 import os
 import re
 

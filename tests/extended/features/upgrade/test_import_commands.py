@@ -1,7 +1,5 @@
 """The commands of an import, with the options that its drill does not use."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

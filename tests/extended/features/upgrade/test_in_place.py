@@ -1,7 +1,5 @@
 """The upgrade in place of local clusters, with failures before and after its commit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

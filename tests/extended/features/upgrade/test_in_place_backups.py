@@ -1,7 +1,5 @@
 """Backups, statistics and extensions across the upgrade in place of a local cluster with two repositories."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

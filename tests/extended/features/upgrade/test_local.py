@@ -1,7 +1,5 @@
 """The upgrade of a local cluster from the oldest to the newest installed PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

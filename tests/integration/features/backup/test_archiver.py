@@ -1,7 +1,5 @@
 """Archiving and retention with real servers and engines. The drill pitr-across-failovers covers whole clusters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import aiohttp

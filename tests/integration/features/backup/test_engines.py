@@ -1,7 +1,5 @@
 """pgBackRest and the storage of a repository, with real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

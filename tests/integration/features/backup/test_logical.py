@@ -1,7 +1,5 @@
 """Logical backups of real servers, in an encrypted directory."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The releases of pgBackRest that are accepted and recommended."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

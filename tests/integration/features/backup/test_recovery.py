@@ -1,7 +1,5 @@
 """Restores of an archive that spans a failover with a discarded commit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The archive fallback of a relay, and the repository of a region that changes its role, with real servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Rescues and the delayed standby, on one primary whose WAL the test archives by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

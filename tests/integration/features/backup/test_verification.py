@@ -1,7 +1,5 @@
 """Verification passes only if every point in the recoverable window can be restored."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The console's page in a browser, with an agent whose data is late."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import asdict, replace
 from typing import Any
@@ -152,7 +150,7 @@ async def test_only_observed_holders_and_loads_are_shown(page: Page, responses: 
     cases = {"no holder": (False, False), "not observed": (False, None), "on a, b": (True, True)}
     cases["on a"] = (True, False)  # its proxy is not serving
     for number, (text, holders) in enumerate(cases.items()):
-        publish("traffic", list(map(describe_proxy, "ab", holders)), len(cases) - number)
+        publish("traffic", list(map(describe_proxy, "ab", holders, strict=False)), len(cases) - number)
         await expect(page.locator("#virtual-address .badge:not(.good)")).to_have_text(text)
     await expect(page.locator("#etcd li")).to_have_text("not observed")
     idle, unknown, partial = await Console(page).read_chart("activity")

@@ -1,7 +1,5 @@
 """Capture upload to a real SSH server, and to a fake S3 server that verifies signatures and checksums."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd

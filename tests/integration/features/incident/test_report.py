@@ -1,7 +1,5 @@
 """The incident report: self-contained, consistent with the event log, and safe against markup injection."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

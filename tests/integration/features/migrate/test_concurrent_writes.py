@@ -1,7 +1,5 @@
 """Writes during a migration are neither lost, nor rejected if they are valid both before and after it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from unittest import mock

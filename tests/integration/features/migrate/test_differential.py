@@ -1,7 +1,5 @@
 """Generated files are refused untouched, or give the states, schema and data of psql."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The commands of Django and Alembic with the client library's lock timeouts and retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

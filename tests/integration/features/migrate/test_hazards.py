@@ -1,7 +1,5 @@
 """Files whose hazard shows neither on empty tables nor in an uninterrupted session."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from operator import methodcaller
 from unittest import mock

@@ -1,7 +1,5 @@
 """A migration gives the result of psql, exactly once, or is refused before it changes anything."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from dataclasses import replace

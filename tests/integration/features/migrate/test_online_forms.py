@@ -1,7 +1,5 @@
 """The transactions that frameworks generate run online with the result of psql, fail like psql, or are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Rehearsals of migrations on a restored backup."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse

@@ -1,7 +1,5 @@
 """The manual's recipe for renaming a column, while two versions of an application write."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """The records of migrations in a cluster that is restored to each of their phases."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.dcs_keys import DcsKeys

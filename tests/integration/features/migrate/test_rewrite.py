@@ -1,7 +1,5 @@
 """A rewrite gives the schema and the rows that psql gives, or changes nothing."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

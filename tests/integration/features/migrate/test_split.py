@@ -1,7 +1,5 @@
 """The refusal of a transaction that must be split, and the split that the manual shows."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.migrate.types import BlockingError, Method

@@ -3,8 +3,6 @@
 Each case is a cluster of its own in one Prometheus, so the cases also show that no rule confuses two clusters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

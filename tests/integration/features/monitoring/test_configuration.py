@@ -1,7 +1,5 @@
 """The exported configuration, as checked by the programs' tools and as applied by a real Alertmanager."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any

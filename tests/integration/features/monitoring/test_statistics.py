@@ -1,7 +1,5 @@
 """Server and host metrics of a real primary and standby."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

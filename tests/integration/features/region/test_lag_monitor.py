@@ -1,7 +1,5 @@
 """The readings from which the lag between regions is computed, on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The row comparison between the oldest and the newest server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

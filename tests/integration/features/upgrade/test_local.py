@@ -1,7 +1,5 @@
 """The conversion of a primary and its standby in place, with real servers of two versions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

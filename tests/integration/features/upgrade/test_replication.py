@@ -1,7 +1,5 @@
 """The replication, the fence and the row comparison of a major upgrade, between two servers without proxies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

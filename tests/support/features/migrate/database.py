@@ -1,7 +1,5 @@
 """Fixtures: databases on one server that `holdfast migrate` and psql change side by side."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import subprocess

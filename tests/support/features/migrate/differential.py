@@ -5,8 +5,6 @@ locks. Each reads the whole schema and all rows, and then writes. The history is
 psql runs the file's next transaction whenever the client saw another state. Every state and every result must match.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """Django and Alembic projects that are set up and run as the manual describes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

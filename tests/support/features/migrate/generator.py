@@ -4,8 +4,6 @@ Each transaction that has an effect leads to a state that has not occurred befor
 thus identifies a position in the file. To that end, clients never change the rows whose keys are below 10.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 TABLES = ("account", "item", "event", "archive", "audit", "visit")

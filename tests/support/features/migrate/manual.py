@@ -1,7 +1,5 @@
 """The SQL of the manual's pages on migrations."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.project_files import ROOT

@@ -3,8 +3,6 @@
 As a program, it prints that SQL as JSON and applies it directly to the database in ``DATABASE_DSN``.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Run generated sessions against the proxy. The last line of the output counts, in JSON, what they have exercised."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """The answers of the primary's agent, in place of the proxy's HTTP sessions."""
 
-from __future__ import annotations
-
 import json
 
 from holdfast.core.model.commit_token import TokenQuery, TokenResult, parse_token_queries, serialize_token_results

@@ -1,7 +1,5 @@
 """A model of a PostgreSQL backend, without I/O. ``test_generated_model.py`` compares it with a real one."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Generator, Sequence
@@ -59,7 +57,7 @@ class Wait(Enum):
     REPLICATION = auto()
 
 
-Steps = Generator[Wait, None, None]
+Steps = Generator[Wait]
 
 
 class SqlError(Exception):

@@ -1,7 +1,5 @@
 """Execution of seeds. It replaces the proxy's I/O for the whole process, and needs the preparation in ``__main__``."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

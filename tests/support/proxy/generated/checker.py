@@ -1,7 +1,5 @@
 """Comparison of the messages that a client receives with its requests and with the ledger."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from holdfast.core.pgwire import messages as m

@@ -1,7 +1,5 @@
 """A simulated client, which sends its workload in random pieces, cancels statements and disconnects."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING

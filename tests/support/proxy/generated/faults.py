@@ -1,7 +1,5 @@
 """Failures of servers and actions of operators, with the changes that agents would make in the DCS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from functools import partial

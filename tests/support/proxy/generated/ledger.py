@@ -1,7 +1,5 @@
 """The transactions that clients intend, and the WAL that shows which of them have committed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

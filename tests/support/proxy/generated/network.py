@@ -1,7 +1,5 @@
 """Simulated sockets beneath the proxy's real `Socket` class, and the trace of their messages."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

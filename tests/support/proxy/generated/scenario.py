@@ -1,7 +1,5 @@
 """One seed's run: a proxy with random settings, groups of concurrent clients, and a search for leaks after each."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Simulated servers: their backends, replication, and answers to the proxy's own queries."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, deque
 from collections.abc import Callable

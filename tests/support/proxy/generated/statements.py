@@ -3,8 +3,6 @@
 Each has at most one number, for which ``#`` stands. The number divided by `NUMBERS_PER_CLIENT` identifies a client.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """Generation of a client's transactions, and their encoding in both query protocols."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Sequence

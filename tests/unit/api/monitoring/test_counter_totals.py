@@ -1,7 +1,5 @@
 """Accumulation of PostgreSQL's counters."""
 
-from __future__ import annotations
-
 from holdfast.features.monitoring.statistics.metrics import CounterTotals, Reading
 
 

@@ -1,7 +1,5 @@
 """The error budget ledger: counting, saving, and the report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Completeness of the exported metrics."""
 
-from __future__ import annotations
-
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.core.config.policy import DEFAULT_POLICY

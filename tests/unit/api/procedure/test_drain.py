@@ -1,7 +1,5 @@
 """The drain in simulated time, with one proxy and one session."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """The command's side of a hold, with one proxy that gives a fixed answer."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The procedure runner on the in-memory DCS."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

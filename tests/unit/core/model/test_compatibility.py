@@ -1,7 +1,5 @@
 """Records and settings that another version has written."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Messages that any role can write with the prefix of commit tokens."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

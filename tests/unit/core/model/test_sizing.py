@@ -1,7 +1,5 @@
 """The defaults that depend on the host."""
 
-from __future__ import annotations
-
 from holdfast.core.model.sizing import ServerCapacity, size_server
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS
 from tests.support.project_files import ROOT

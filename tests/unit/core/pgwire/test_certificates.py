@@ -1,7 +1,5 @@
 """Certificate hash for tls-server-end-point channel binding."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Decoding of a byte stream into protocol messages."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

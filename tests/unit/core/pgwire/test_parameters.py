@@ -1,7 +1,5 @@
 """Cached equality of server parameters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given

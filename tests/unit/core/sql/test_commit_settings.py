@@ -1,7 +1,5 @@
 """Recognition of statements that lower synchronous_commit."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings

@@ -1,7 +1,5 @@
 """Detection of statements that need exclusive access to a database."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.exclusive_database_access import find_exclusive_database

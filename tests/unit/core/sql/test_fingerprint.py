@@ -1,7 +1,5 @@
 """Query fingerprints, which ignore literals, white space, comments and list lengths."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

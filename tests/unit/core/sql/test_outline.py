@@ -1,7 +1,5 @@
 """The outline of a text shows what the lexer finds in the whole text, wherever its pieces end."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Recognition of read-only transactions and of statements that need the primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.read_only_transactions import PrimaryNeed, begins_read_only, rate_statements

@@ -1,7 +1,5 @@
 """Classification of statements that a standby may execute."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.readonly import is_read_only

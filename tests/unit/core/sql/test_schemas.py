@@ -1,7 +1,5 @@
 """The schemas that a text names, and the statements that a superuser's session may run."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.schemas import find_foreign_code, list_schemas

@@ -1,7 +1,5 @@
 """Analysis of long SQL texts."""
 
-from __future__ import annotations
-
 import time
 
 from holdfast.core.pgwire import messages as m

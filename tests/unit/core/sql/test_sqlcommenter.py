@@ -1,7 +1,5 @@
 """sqlcommenter comments: their trace context, and their absence from the keys of caches."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION

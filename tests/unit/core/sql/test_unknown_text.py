@@ -1,7 +1,5 @@
 """Texts whose reading depends on the session's syntax, and the precedence of the server's command tags."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The segments that a new primary passes to the operator's ``archive_command``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

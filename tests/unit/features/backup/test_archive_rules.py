@@ -1,7 +1,5 @@
 """The archived LSN across timelines, gaps, and the recognition of heartbeats."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

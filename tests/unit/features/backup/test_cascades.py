@@ -1,7 +1,5 @@
 """The foreign keys that a rescue follows, and the commands that it suggests."""
 
-from __future__ import annotations
-
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.rescue.cascades import Dependent, ForeignKey, describe_cascades, follow_foreign_keys
 from holdfast.features.backup.rescue.types import EventKind, RescueRequest, TableEvent

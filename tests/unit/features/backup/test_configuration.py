@@ -1,7 +1,5 @@
 """Stored configurations: reading the files, choosing a version, damage, expiry, and the choice of the repository."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest import mock

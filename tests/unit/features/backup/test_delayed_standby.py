@@ -1,7 +1,5 @@
 """The choice of a delayed standby's backup, and when the standby must be replaced."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The relay's replay of an archive that has two repositories."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The jobs of two agents that share a DCS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Settings of the repositories, and the options that pgBackRest receives for them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

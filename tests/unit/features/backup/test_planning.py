@@ -1,7 +1,5 @@
 """Choice of the backup and the segments for a restore."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 

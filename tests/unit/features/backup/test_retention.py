@@ -1,7 +1,5 @@
 """The retention period after the DCS was restored from a backup."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

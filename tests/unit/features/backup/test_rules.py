@@ -1,7 +1,5 @@
 """The schedule, the retention rule and the findings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

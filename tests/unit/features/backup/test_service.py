@@ -1,7 +1,5 @@
 """The backup services of one node."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

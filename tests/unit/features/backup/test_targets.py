@@ -1,7 +1,5 @@
 """Resolution of restore targets against a fixed list of WAL records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Backups from before an in-place upgrade."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The recoverable windows that ``backup list`` and ``status`` show."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.core.model.archive import ArchiveState, WalGap

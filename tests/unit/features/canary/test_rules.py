@@ -1,7 +1,5 @@
 """The decision rule of a canary, against simulated standbys on a noisy host."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

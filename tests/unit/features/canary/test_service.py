@@ -1,7 +1,5 @@
 """The agent's rollback of a change, with a server that only records what it is told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

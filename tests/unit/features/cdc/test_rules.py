@@ -1,7 +1,5 @@
 """Readiness of copies, gaps, restarts of standbys and stalled consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

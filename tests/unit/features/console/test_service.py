@@ -1,7 +1,5 @@
 """The data that the console's routes return."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

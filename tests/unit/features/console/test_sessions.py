@@ -1,7 +1,5 @@
 """The console's sessions while one agent is slow, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The console's files, its content security policy and CORS, on a real HTTP server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import aiohttp

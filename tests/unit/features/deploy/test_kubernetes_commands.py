@@ -1,7 +1,5 @@
 """The commands that the Helm chart's Jobs run."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The requests that the root service refuses, and the decisions about volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from datetime import UTC, datetime

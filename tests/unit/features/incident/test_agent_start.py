@@ -1,7 +1,5 @@
 """The start of an agent with invalid settings for captures."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

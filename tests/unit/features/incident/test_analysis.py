@@ -1,7 +1,5 @@
 """Analysis of incidents from the event log: impact, losses, causes and recommendations."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

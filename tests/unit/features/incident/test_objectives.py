@@ -1,7 +1,5 @@
 """Service objectives in the policy."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY

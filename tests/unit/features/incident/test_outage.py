@@ -1,7 +1,5 @@
 """The outage of an incident, and the configuration changes before it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

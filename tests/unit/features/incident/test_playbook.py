@@ -1,7 +1,5 @@
 """Status and evidence of the steps of an incident."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.event import Event

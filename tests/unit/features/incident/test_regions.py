@@ -1,7 +1,5 @@
 """Incidents in the event logs of two regions."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.event import Event

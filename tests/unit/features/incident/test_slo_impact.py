@@ -1,7 +1,5 @@
 """Comparison of an incident's impact with the service objectives."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import JsonValue
 

@@ -1,7 +1,5 @@
 """Conversion of counter samples into time series for incident charts."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -89,7 +87,7 @@ def test_series_round_trips_through_event_detail() -> None:
         {**SERIES.to_detail(), "step_ms": 0},
         {**SERIES.to_detail(), "done": [1]},
         {**SERIES.to_detail(), "since_ms": "now"},
-        {"since_ms": 1, "step_ms": 1, **dict.fromkeys(("done", "failed", "held"), [0] * (MAX_BUCKETS + 1))},
+        {**SERIES.to_detail(), **{name: [0] * (MAX_BUCKETS + 1) for name in ("done", "failed", "held")}},
     ],
 )
 def test_malformed_detail_yields_no_series(detail: JsonValue) -> None:

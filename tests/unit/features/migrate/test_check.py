@@ -1,7 +1,5 @@
 """Findings of squawk, and the conditions under which a check fails."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pauses between batches."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

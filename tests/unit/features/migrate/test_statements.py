@@ -1,7 +1,5 @@
 """The transactions of a file, and the sizes of batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.migrate.pacing_rules import choose_batch_rows, choose_pause_ratio, estimate_p99_ms

@@ -1,7 +1,5 @@
 """The files of the activity history, and the reports on them."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

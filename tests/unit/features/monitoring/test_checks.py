@@ -1,7 +1,5 @@
 """The order of findings, their exchange with other versions, and the scheduled checks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

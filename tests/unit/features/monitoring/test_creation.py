@@ -1,7 +1,5 @@
 """The difference between a cluster that is being created and one that has a fault."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from holdfast.cluster.status import NodeStatus

@@ -1,7 +1,5 @@
 """The files of ``holdfast cluster monitoring export``, and their protection against being overwritten."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`holdfast check` on a primary whose first setup and tuning checks are slow."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

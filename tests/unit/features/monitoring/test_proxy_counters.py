@@ -1,7 +1,5 @@
 """The traffic in the activity history, from the proxies' counters through the files to the report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The lag, RPO and findings of a pair of regions, and their effect on the status and the diagnosis."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The region commands, with agents that report fixed cluster states."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The reasons for which a standby region is refused."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The next step that ``holdfast region status`` names."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

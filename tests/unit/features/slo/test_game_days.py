@@ -1,7 +1,5 @@
 """Scheduling and evaluation of game days."""
 
-from __future__ import annotations
-
 import calendar
 from collections.abc import Callable
 from dataclasses import replace

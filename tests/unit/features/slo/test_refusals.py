@@ -1,7 +1,5 @@
 """The conditions of a cluster under which a game day is refused."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The options with which the operator accepts a loss in a cutover, a rollback or the end of an upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The DCS record of a switch, when the command and the agent both try to end it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

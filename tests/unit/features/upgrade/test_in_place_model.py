@@ -4,8 +4,6 @@ A node is its durable stage, the cluster state that it has seen, which may be ou
 The commit is a message that outlives its sender.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """The conditions that prevent a major upgrade, and the configuration of its target."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 

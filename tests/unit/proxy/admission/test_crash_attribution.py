@@ -1,7 +1,5 @@
 """Attribution of a crash from the server log and from memory samples."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.postgres.crash_attribution import MIB, MemoryHistory, combine_evidence, find_crashed_backend

@@ -1,7 +1,5 @@
 """Fairness of the concurrency limiter across traffic classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from hypothesis import example, given, settings

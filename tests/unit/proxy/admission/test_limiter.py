@@ -1,7 +1,5 @@
 """Admission, queueing and class scheduling in the concurrency limiter."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

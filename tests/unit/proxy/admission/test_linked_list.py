@@ -1,7 +1,5 @@
 """Intrusive doubly linked list."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The timed ramp, and the progress that a restarted proxy derives from the event log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

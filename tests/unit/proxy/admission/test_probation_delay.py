@@ -1,7 +1,5 @@
 """The delay before a query that exhausted a server's memory runs on probation."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Quarantine records and probation."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from hypothesis import given

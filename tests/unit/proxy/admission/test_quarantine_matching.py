@@ -1,7 +1,5 @@
 """Recognition of a quarantined query in the possibly truncated text of pg_stat_activity."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState

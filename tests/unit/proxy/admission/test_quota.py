@@ -1,7 +1,5 @@
 """Per-tenant concurrency and rate quotas."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

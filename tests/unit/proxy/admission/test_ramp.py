@@ -1,7 +1,5 @@
 """Ramp of the concurrency limit after a failover."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from itertools import pairwise

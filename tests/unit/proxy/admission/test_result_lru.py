@@ -1,7 +1,5 @@
 """Expiry, eviction and memory limit of the result cache."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Throttling as a whole, against a model of a server."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Detection of sustained pool utilization and queue pressure."""
 
-from __future__ import annotations
-
 from holdfast.core.model.server_activity import WINDOW_SAMPLES
 from holdfast.proxy.admission.sustained_conditions import PoolUtilization, QueuePressure
 

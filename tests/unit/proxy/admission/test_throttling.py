@@ -1,7 +1,5 @@
 """The rules of throttling: the cost of queries, their limits, and the budget."""
 
-from __future__ import annotations
-
 import random
 import zlib
 

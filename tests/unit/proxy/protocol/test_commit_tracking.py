@@ -1,7 +1,5 @@
 """Selection of statements for commit tracking, and responses for commits that were resolved."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.lsn import Lsn

@@ -1,7 +1,5 @@
 """Transaction outcome and client responses after the loss of a server connection."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.pgwire import messages as m

@@ -1,7 +1,5 @@
 """Eligibility of batches for the fast path."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Translation of the process ID in NotificationResponse."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.errors import ProtocolViolationError

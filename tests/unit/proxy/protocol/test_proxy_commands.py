@@ -1,7 +1,5 @@
 """SET and SHOW commands for the `holdfast.*` parameters."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.lsn import Lsn

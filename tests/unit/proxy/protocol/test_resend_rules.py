@@ -1,7 +1,5 @@
 """The safety conditions of the resend table. Rules only require facts, so it suffices to remove one at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide

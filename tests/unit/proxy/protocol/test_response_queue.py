@@ -1,7 +1,5 @@
 """State machine that tracks the responses expected from a backend."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

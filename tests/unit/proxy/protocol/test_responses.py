@@ -1,7 +1,5 @@
 """Runs of rows in the responses of a server."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

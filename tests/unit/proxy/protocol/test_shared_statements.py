@@ -1,7 +1,5 @@
 """Prepared statements on pooled connections, which must behave as on a dedicated connection."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import dataclass, field
 

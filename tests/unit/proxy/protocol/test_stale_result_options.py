@@ -1,7 +1,5 @@
 """Staleness annotations and cache keys of reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.pgwire import messages as m

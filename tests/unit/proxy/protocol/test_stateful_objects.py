@@ -1,7 +1,5 @@
 """Rating of routine bodies, and the schedule of catalog checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.proxy.protocol.activity import CHECKS_BURST, CatalogCheckSchedule, UnverifiedStatements

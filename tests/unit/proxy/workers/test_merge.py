@@ -1,7 +1,5 @@
 """Combination of the workers' status documents and console rows."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints, is_typeddict

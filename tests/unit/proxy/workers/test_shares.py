@@ -1,7 +1,5 @@
 """Division of limits among workers."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The private certificate authority."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

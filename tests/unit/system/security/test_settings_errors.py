@@ -1,7 +1,5 @@
 """Errors in a configuration file, which a failed reload publishes as a finding."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.config.settings import NodeSettings, parse_settings

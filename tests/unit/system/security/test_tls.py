@@ -1,7 +1,5 @@
 """Mutual TLS on the HTTP API, and the reloading of certificates and tokens."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

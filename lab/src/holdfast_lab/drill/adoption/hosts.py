@@ -1,7 +1,5 @@
 """Three PostgreSQL servers and etcd on loopback, with the commands that an operator would run on them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -154,7 +152,7 @@ class Hosts:
             raise FaultInjectionError(f"holdfast {' '.join(arguments)} failed on {node}: {errors.decode().strip()}")
         return dict(json.loads(output))
 
-    async def connect(self, *nodes: str, **options: object) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+    async def connect(self, *nodes: str, **options: Any) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         """Connect to one node, or to the primary among several. Raises `psycopg.OperationalError`.
 
         Unless libpq ``options`` say otherwise, the connection is that of role postgres, and is not encrypted.

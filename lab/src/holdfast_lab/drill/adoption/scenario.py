@@ -1,7 +1,5 @@
 """The scenario of the adoption drills: adopt under load, fail over, release, and check every acknowledged write."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """The clusters that the drills adopt: one built by hand, and one that Patroni runs. ``NODES[0]`` is the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Comparison of the programs' responses with the rows that the cluster has kept. The proxy is not consulted."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The control cannot use the cluster's primary, because a switchover refuses to end transactions that bypass the proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

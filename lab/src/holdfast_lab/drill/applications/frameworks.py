@@ -1,7 +1,5 @@
 """The frameworks, their programs and their prerequisites."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

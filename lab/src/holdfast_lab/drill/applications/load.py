@@ -1,7 +1,5 @@
 """The running programs, and the clients that send requests to them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """The scenario of ``applications``: switchovers, a rolling restart and crashes, then a check of every request."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The backup drills by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast_lab.drill.backup.context import BackupDrill

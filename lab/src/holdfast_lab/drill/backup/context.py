@@ -1,7 +1,5 @@
 """The cluster, repository, load and commands that the backup drills share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

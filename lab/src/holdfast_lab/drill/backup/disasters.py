@@ -1,7 +1,5 @@
 """The drills `backup-corruption` and `cluster-loss`, in which only the repository is left."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """A write load whose commits have a known order, so that the content of a restore is exactly predictable."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The drill ``pitr-across-failovers``: ten changes of primary under load, then six restores that must be exact."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The drill ``repository-loss``: the first of two repositories fills and is then lost."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Comparison of the changes that consumers have received with the rows that the cluster has kept."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 Change = tuple[int, int]

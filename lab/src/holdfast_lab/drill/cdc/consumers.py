@@ -1,7 +1,5 @@
 """The drill's consumers: ``pg_recvlogical`` with its default intervals, and a PostgreSQL subscriber."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The scenario of ``cdc-failover``: ten changes of primary under load, then a comparison of all consumers' streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Check that the commit outcome reported to each client matches the final table contents."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

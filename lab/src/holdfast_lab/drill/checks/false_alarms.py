@@ -1,7 +1,5 @@
 """The check that a cluster which is only slow, or is being restarted, reports no broken component."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

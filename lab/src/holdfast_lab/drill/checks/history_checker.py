@@ -3,8 +3,6 @@
 It performs no I/O, so it can be tested with synthetic histories. Times are Unix milliseconds.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import Counter, defaultdict

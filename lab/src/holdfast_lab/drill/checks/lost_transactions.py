@@ -1,7 +1,5 @@
 """Verification of the lost transaction report and the salvage script against the clients' records."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Operator actions that change PostgreSQL's configuration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import psycopg

@@ -1,7 +1,5 @@
 """The steps that replace the CA, the certificates and the API tokens of a cluster (docs/admin/security.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl
@@ -89,7 +87,7 @@ async def _has_restarted(cluster: HostCluster, node: str, previous: ProcessHandl
     try:
         async with cluster.http().get(f"{url}/health") as response:
             return response.status == 200
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         return False
 
 

@@ -1,7 +1,5 @@
 """DCS faults: outage, loss of the etcd leader, and restore from a backup."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Host and process faults: kill, power loss and freeze."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Operator actions that change the members of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Network faults: partitions, one-way packet loss, flapping and throttling. None of them resets connections."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Operator actions: switchover, host shutdown and policy changes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

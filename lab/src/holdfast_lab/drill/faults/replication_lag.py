@@ -1,7 +1,5 @@
 """Replication lag: pausing and resuming WAL replay on one standby."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Faults caused by sessions: paused replay, recovery conflicts, cancel requests and writes that bypass the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Storage faults: a frozen file system, a full disk and an empty replacement disk."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The other roles and the operator's secrets, which neither the tenant nor Holdfast may harm."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

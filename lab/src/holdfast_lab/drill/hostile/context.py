@@ -1,7 +1,5 @@
 """The cluster of one pool mode, the operator's commands, and the results of the checks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 The records are files, so they also come from copies of the server, and from read-only or aborted transactions.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An exercise for each feature. It returns the evidence that the feature has run, or raises `HoldfastError`."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

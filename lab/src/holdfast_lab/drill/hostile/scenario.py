@@ -1,7 +1,5 @@
 """A database's owner attacks Holdfast while every feature runs, once in each pool mode."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

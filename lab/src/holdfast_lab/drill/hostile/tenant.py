@@ -1,7 +1,5 @@
 """The owner of a database, who has no attribute but LOGIN, and what it does against Holdfast."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The test bed: hosts on a private network, with Holdfast, PostgreSQL, etcd and pgBackRest, all unconfigured."""
 
-from __future__ import annotations
-
 import compileall
 import contextlib
 import os

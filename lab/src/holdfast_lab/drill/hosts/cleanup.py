@@ -1,7 +1,5 @@
 """Removal of a test bed's processes, control groups and files, even if its owner is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

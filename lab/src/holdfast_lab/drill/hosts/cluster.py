@@ -1,7 +1,5 @@
 """A cluster on the test bed, which runs the output of ``holdfast init``. This process is the operator's machine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -117,7 +115,7 @@ class HostCluster(ClusterClient):
     async def _has_formed(self) -> bool:
         try:
             await self.discover()
-        except (ConfigurationError, DcsUnavailableError):
+        except ConfigurationError, DcsUnavailableError:
             return False
         if not set(self._initial_nodes) <= set(self.topology.addresses):
             return False

@@ -1,7 +1,5 @@
 """A CPU control group for each host, so that its processes compete with each other and not with other hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -4,8 +4,6 @@ A link is a pair of TAP devices, one on the host and one on the bridge. In each 
 target that changes periodically, and a fixed delay can be added. Frames are never reordered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

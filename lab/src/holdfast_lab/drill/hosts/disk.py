@@ -1,7 +1,5 @@
 """The files of a host: a new /etc, /var and /root, with this machine's programs mounted read-only."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A host that boots from its own disk, with its own processes, users, boot ID and network."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

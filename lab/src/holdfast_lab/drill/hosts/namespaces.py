@@ -5,8 +5,6 @@ The kernel therefore removes the network when all processes exit. No name is vis
 concurrently. A second region has a bridge of its own, which the clients' host also reaches directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os
@@ -20,7 +18,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_interface
 from pathlib import Path
-from typing import TypeVar
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.hosts.delay_link import LinkDelayProcess, TapLink, open_tap
@@ -36,7 +33,6 @@ _CLONE_NEWNET = 0x40000000
 _NAMESPACE_ENV_VAR = "HOLDFAST_DRILL_NAMESPACE"
 """Set to the PID of the process that entered the outer namespace, so that it matches after exec but not in a child."""
 _MAC_PREFIX = "02:48:46:00"
-_Result = TypeVar("_Result")
 
 REQUIRED_PROGRAMS = ("unshare", "nsenter", "ip", "bridge", "tc")
 LOOPBACK_HINT = "primary-crash runs without them: holdfast lab drill run primary-crash --on loopback"
@@ -240,7 +236,7 @@ class NamespaceHost:
         """Return the command line that runs `command` with the network of this host and the files of this machine."""
         return [_find_program("nsenter"), f"--net={self._netns}", *command]
 
-    def call(self, function: Callable[..., _Result], *arguments: object) -> _Result:
+    def call[Result](self, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a function in a thread whose new sockets belong to this host."""
         with ThreadPoolExecutor(1, initializer=_join_network, initargs=(self._namespace or -1,)) as thread:
             return thread.submit(function, *arguments).result()

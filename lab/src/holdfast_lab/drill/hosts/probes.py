@@ -1,7 +1,5 @@
 """Probes that confirm a fault from the clients' host."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
@@ -26,7 +24,7 @@ async def probe_connection(address: str, port: int) -> str:
             _, writer = await asyncio.open_connection(address, port)
     except ConnectionRefusedError:
         return "refused"
-    except (TimeoutError, OSError):
+    except TimeoutError, OSError:
         return "timeout"
     writer.close()
     return "connected"

@@ -5,8 +5,6 @@ orders, restarts and stops the units of ``holdfast init`` (systemd.service(5)), 
 files. It imports only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

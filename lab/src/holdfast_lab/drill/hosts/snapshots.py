@@ -1,7 +1,5 @@
 """Snapshots of the volume that holds a host's data directory and its agent's state."""
 
-from __future__ import annotations
-
 import shutil
 
 from holdfast_lab.drill.errors import FaultInjectionError

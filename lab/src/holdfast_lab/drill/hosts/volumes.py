@@ -1,7 +1,5 @@
 """File systems that can be frozen or filled, mounted in the drill's private mount namespace."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The drill ``import``: a cloud service is copied under writes, through faults of both sides and of the command."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A server like that of a cloud service, whose customer has no superuser."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import tempfile

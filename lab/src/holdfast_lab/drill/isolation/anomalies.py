@@ -1,7 +1,5 @@
 """The kinds of anomaly, by the names of Adya and of Elle, and those that each isolation model permits."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Every element identifies the transaction that appended it, and the longest read 
 versions. Together they determine the dependencies between the transactions.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import defaultdict

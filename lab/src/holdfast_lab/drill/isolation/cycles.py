@@ -1,7 +1,5 @@
 """The search for cycles of dependencies. It has no time limit, so an empty result proves that there are none."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -122,7 +120,7 @@ def _iter_cycles(first_edges: _Edges, other_edges: _Edges) -> Iterator[list[Depe
             continue
         try:
             path = networkx.bidirectional_shortest_path(graph, target, source)
-        except (networkx.NetworkXNoPath, networkx.NodeNotFound):
+        except networkx.NetworkXNoPath, networkx.NodeNotFound:
             continue
         yield _merge_transitive([first, *(other_edges[pair] for pair in itertools.pairwise(path))])
 

@@ -1,7 +1,5 @@
 """The section "Transaction isolation" of docs/concepts/guarantees.md, as checks of a history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Transactions on lists as their clients saw them, and their representation for elle-cli."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

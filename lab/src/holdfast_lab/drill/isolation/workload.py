@@ -1,7 +1,5 @@
 """Clients that read lists and append to them in random transactions. None retries a transaction."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Faults that are derived from the files of ``holdfast init``, so that a new service, port or secret is covered."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence

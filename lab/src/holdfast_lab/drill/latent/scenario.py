@@ -1,7 +1,5 @@
 """A cluster with one hidden fault at a time, which ``holdfast status`` must report unless it is harmless."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -163,7 +161,7 @@ class _Trials:
         key = next(self._keys)
         try:
             await query_value(self._dsn, f"INSERT INTO writes VALUES ({key})")
-        except (psycopg.Error, TimeoutError):
+        except psycopg.Error, TimeoutError:
             return False
         self._acknowledged.add(key)
         self._result.acknowledged += 1

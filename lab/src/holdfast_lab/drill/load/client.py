@@ -3,8 +3,6 @@
 Like an ordinary application, they reconnect with a short backoff. They never retry a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random
@@ -391,7 +389,7 @@ class IdleSession:
         try:
             async with asyncio.timeout(self._context.timeouts.statement_timeout_s):
                 await self._connection.execute("SELECT 1")
-        except (psycopg.Error, TimeoutError):
+        except psycopg.Error, TimeoutError:
             self._context.connection_counters.dropped_idle += 1
 
     async def close(self) -> None:

@@ -1,7 +1,5 @@
 """Client group definitions and their results, exchanged as JSON with the load generator process."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass

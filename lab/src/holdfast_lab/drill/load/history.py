@@ -1,7 +1,5 @@
 """Record of everything that the clients of a drill observed. It is the history checker's input."""
 
-from __future__ import annotations
-
 import bisect
 from array import array
 from collections import Counter

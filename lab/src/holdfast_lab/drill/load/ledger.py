@@ -4,8 +4,6 @@ Each client works sequentially on its own rows. Every transaction first advances
 that shows that an earlier transaction was lost, the client stops, leaving its records intact for the check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -4,8 +4,6 @@ Each client increments its own row and reads it back, either in the same session
 write's LSN. Reads served by standbys are counted from the standbys' statistics, not the proxy's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

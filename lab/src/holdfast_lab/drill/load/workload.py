@@ -3,8 +3,6 @@
 Call `setup`, `start` and `stop` in that order, and always call `close`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

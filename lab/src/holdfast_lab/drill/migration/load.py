@@ -4,8 +4,6 @@ Each row is written by one client only, so the values that it can have are known
 written has the value ``-id``, and every write stores a new positive value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

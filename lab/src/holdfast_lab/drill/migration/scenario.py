@@ -1,7 +1,5 @@
 """The scenario of ``online-migration``: a referenced key becomes ``bigint`` under load, despite two failures."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Comparison of an overload scenario with protection off and on, on the same cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

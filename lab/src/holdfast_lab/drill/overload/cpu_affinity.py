@@ -1,7 +1,5 @@
 """CPU pinning that keeps an overloaded primary from slowing the clients and the proxy."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress

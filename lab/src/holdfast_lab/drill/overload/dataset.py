@@ -1,7 +1,5 @@
 """Tables and statements of the overload drills, which model a shop with account histories."""
 
-from __future__ import annotations
-
 import psycopg
 from psycopg import sql
 

@@ -1,7 +1,5 @@
 """Definitions of the overload drills."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

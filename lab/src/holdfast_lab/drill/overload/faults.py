@@ -1,7 +1,5 @@
 """Faults that accompany an overload: memory exhaustion, CPU contention and schema changes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import mmap

@@ -4,8 +4,6 @@ It reads the client groups and the DSN from standard input, which keeps the pass
 `READY` once connected. The next line starts the load, and each further line requests a `GeneratorReport`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -20,7 +18,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.abc import PQGen
@@ -42,13 +40,14 @@ MAX_CONCURRENT_CONNECTS = 8
 READY = "ready"
 
 _WAIT_INTERVAL_S = 60.0
-_Result = TypeVar("_Result")
 
 
 class Connection(psycopg.AsyncConnection[tuple[object, ...]]):
     """A connection that does not wake ten times a second, which takes a tenth of a CPU for 300 waiting clients."""
 
-    async def wait(self, gen: PQGen[_Result], interval: float = _WAIT_INTERVAL_S, *args: Any, **kwargs: Any) -> _Result:
+    async def wait[Result](
+        self, gen: PQGen[Result], interval: float = _WAIT_INTERVAL_S, *args: Any, **kwargs: Any
+    ) -> Result:
         return await super().wait(gen, interval, *args, **kwargs)
 
 

@@ -1,7 +1,5 @@
 """Control of a load generator process from the drill."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ Without protection, clients use the read-only port with no effective lag limit. 
 ``route=auto``, and a standby that exceeds the limit is excluded from reads until it has kept up for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ These clients use raw sockets and cache their SCRAM keys. With libpq's key deriv
 per client, the generator would be the bottleneck.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import select

@@ -1,7 +1,5 @@
 """Preparation of a new cluster, so that a promotion finds it as in production: with recycled WAL and cold caches."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

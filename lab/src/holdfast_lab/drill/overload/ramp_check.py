@@ -1,7 +1,5 @@
 """Check of the ramp-up: the proxy's reported limits are compared with the concurrency seen on the new primary."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Sampling of server load from pg_stat_activity, independent of the proxy's counters."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Conversion of an overload comparison to result fields and chart series."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from holdfast_lab.drill.load.client_group import UNFINISHED, StatementResult, percentile

@@ -1,7 +1,5 @@
 """Evaluation of the evidence of a region drill. It performs no I/O. Times are Unix milliseconds."""
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Iterable, Mapping, Sequence

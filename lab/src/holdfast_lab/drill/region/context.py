@@ -1,7 +1,5 @@
 """The two regions, the load and the steps that the region drills share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

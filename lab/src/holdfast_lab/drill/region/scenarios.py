@@ -1,7 +1,5 @@
 """The scenarios of the region drills. Each starts under load, with ``home`` as the primary region."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

@@ -1,7 +1,5 @@
 """Comparison of the clients' own records with the rows that the cluster has kept. The proxy is not consulted."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

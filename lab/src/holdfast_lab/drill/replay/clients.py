@@ -1,7 +1,5 @@
 """The drill's clients: pgbench, psycopg and pgjdbc. They use default settings, and know nothing about the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

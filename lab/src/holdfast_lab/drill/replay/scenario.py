@@ -1,7 +1,5 @@
 """The scenario of ``transaction-replay``: crashes at four points of a transaction, then a check of every commit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

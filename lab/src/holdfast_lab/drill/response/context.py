@@ -1,7 +1,5 @@
 """Result and load of the drills of the first response."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

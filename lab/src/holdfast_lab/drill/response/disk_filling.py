@@ -1,7 +1,5 @@
 """The drill ``disk-filling``: an abandoned replication slot on a small volume, under write load."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The drill ``lag-rising``: both standbys replay more slowly than a bulk load writes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Archive of drill results: one JSON object per line, oldest first."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -184,4 +182,7 @@ def format_phase_table(rows: Iterable[DrillSummary]) -> list[str]:
 def _align(lines: list[tuple[str, ...]]) -> list[str]:
     """Align the first column left and the others right."""
     first_width, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
-    return ["  ".join([first.ljust(first_width), *map(str.rjust, rest, widths)]).rstrip() for first, *rest in lines]
+    return [
+        "  ".join([first.ljust(first_width), *map(str.rjust, rest, widths, strict=False)]).rstrip()
+        for first, *rest in lines
+    ]

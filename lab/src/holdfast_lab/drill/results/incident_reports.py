@@ -1,7 +1,5 @@
 """Incident reports for the failovers that a drill caused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from pathlib import Path

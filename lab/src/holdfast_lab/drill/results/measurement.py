@@ -3,8 +3,6 @@
 A result has ``problems``, which fail the drill, and ``targets``, which are only reported.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 

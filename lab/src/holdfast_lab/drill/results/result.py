@@ -1,7 +1,5 @@
 """Result of a drill, as printed by ``--json``. Durations are in milliseconds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

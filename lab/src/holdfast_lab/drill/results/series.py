@@ -1,7 +1,5 @@
 """Time series of a run for the report's charts. Times are seconds relative to the fault."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass

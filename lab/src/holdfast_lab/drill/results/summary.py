@@ -1,7 +1,5 @@
 """Text summaries of a drill result, shared by the HTML report and the terminal output."""
 
-from __future__ import annotations
-
 from holdfast.core.model.client_response import describe_responses
 from holdfast.core.model.formatting import format_count, format_duration, pluralize
 from holdfast_lab.drill.results.measurement import RECOVERY, STALL

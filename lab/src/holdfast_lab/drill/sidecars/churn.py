@@ -1,7 +1,5 @@
 """The drill ``many-sidecars``: instances of one sidecar start, die and freeze, as pods do."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

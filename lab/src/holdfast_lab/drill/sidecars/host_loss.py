@@ -1,7 +1,5 @@
 """The drill ``unnoticed-host-loss``: the same faults for clients of a sidecar, and of the virtual address."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

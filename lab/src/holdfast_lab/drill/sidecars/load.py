@@ -1,7 +1,5 @@
 """The clients on the application's host, and the loss of the primary's host under their load."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The state that the faults, the operations and the checks of a run share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Comparison of the primary with its copies: the CDC streams, the standbys and a restored backup."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Injection and removal of the faults. Removing a fault repairs the host, never the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The scenario of ``isolation``: list-append transactions on every path through the proxy, one fault at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The final check of the list-append workload, for the drills ``isolation`` and ``soak``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """All clients of a run, and the comparison of what they were told with what the primary has."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The operator's commands. After an error or a kill, the operator does nothing but run the command again."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

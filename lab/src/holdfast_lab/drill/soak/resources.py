@@ -1,7 +1,5 @@
 """Sampling of memory, file descriptors, etcd's size and log volume, which must be bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections import defaultdict

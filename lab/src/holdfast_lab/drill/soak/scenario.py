@@ -1,7 +1,5 @@
 """The course of a run: the set-up, the schedule, and the final checks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

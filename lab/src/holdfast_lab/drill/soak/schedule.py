@@ -1,7 +1,5 @@
 """The faults and operations of a run, as a function of its seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An unmodified Synapse, the Matrix homeserver, with one user who sends messages (Matrix client-server API, v3)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Serializable transfers between accounts. Each also inserts a row that the CDC consumers receive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The web console in headless Chromium, which is controlled through the DevTools protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

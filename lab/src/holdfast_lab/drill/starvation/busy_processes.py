@@ -1,7 +1,5 @@
 """Busy processes that compete with the hosts of a test bed for one CPU."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

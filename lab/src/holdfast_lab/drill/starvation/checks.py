@@ -1,7 +1,5 @@
 """Checks of the events and of the commands' JSON output while a cluster is slow but complete."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The drill ``saturated-primary``: diagnosis and failover while backends use all CPU time of the primary's host."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

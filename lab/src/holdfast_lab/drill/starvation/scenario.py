@@ -1,7 +1,5 @@
 """A cluster that forms, serves and fails over with a twentieth of a CPU for each process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -169,7 +167,7 @@ class _StarvationRun:
         self.result.commands_checked += 1
         try:
             statements = list(COMMAND_CHECKS[command](json.loads(output), self._primary))
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             statements = [(output + errors).decode().strip()[-500:]]
         self._expect(not statements, f"`holdfast {command}` reported: {'; '.join(statements)}")
 

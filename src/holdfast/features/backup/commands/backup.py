@@ -1,12 +1,10 @@
 """``holdfast backup``."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -33,7 +31,6 @@ if TYPE_CHECKING:
     from holdfast.features.backup.summary import BackupListing, ListedBackup
     from holdfast.features.backup.types import JobProgress
 
-T = TypeVar("T")
 _PROGRESS_INTERVAL_S = 5
 _repo_option = click.option(
     "--repo", type=click.IntRange(1, 2), default=1, help="2 selects the repository in [backup.second].  [default: 1]"
@@ -102,7 +99,7 @@ def list_backups(cluster_id: str | None, repo: int, as_json: bool) -> None:
     if cluster_id is None:
         try:
             listing = run_with_cluster(lambda cluster: fetch_listing(cluster, repo))
-        except (AgentUnavailableError, DcsUnavailableError, ConfigurationError):
+        except AgentUnavailableError, DcsUnavailableError, ConfigurationError:
             if read_node_settings() is None:
                 raise
     if listing is None:
@@ -228,7 +225,7 @@ class _ProgressPrinter:
             self._print(phase[:1].lower() + phase[1:] + (f": {100 * fraction:.0f} %" if fraction else ""))
 
 
-def follow_job(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) -> T:
+def follow_job[T](operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) -> T:
     """Run an operation that starts a job on an agent, and print the job's progress."""
     try:
         return run_with_cluster(lambda cluster: operation(cluster, _ProgressPrinter()))
@@ -238,7 +235,7 @@ def follow_job(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) 
         raise
 
 
-def _use_repository(
+def _use_repository[T](
     cluster_id: str | None, repo: int, operation: Callable[[Repository], Awaitable[T]], label: str | None = None
 ) -> T:
     from holdfast.features.backup.cluster_choice import open_cluster

@@ -1,7 +1,5 @@
 """``holdfast restore rescue``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """``holdfast restore``."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

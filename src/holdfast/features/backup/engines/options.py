@@ -1,7 +1,5 @@
 """pgBackRest's options for a repository's storage (https://pgbackrest.org/configuration.html#section-repository)."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Location and version of pgBackRest. The launcher runs this module, so it imports no other package."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess
@@ -79,7 +77,7 @@ def _recommend(major: int) -> str:
 def _read_version(*command: str) -> Release | None:
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     match = re.search(r"\d+(\.\d+)+", result.stdout)
     return None if match is None else tuple(map(int, match[0].split(".")))

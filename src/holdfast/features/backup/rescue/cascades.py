@@ -1,7 +1,5 @@
 """The other tables that lost rows or values together with a rescued table, and the SQL that finds those rows (pure)."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

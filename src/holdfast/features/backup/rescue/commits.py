@@ -3,8 +3,6 @@
 WAL contains no table names, but DROP, TRUNCATE and rewrites all list the table's old file in their commit record.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 It is no member of the cluster. It has no connection to the primary, no slot and no TCP port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

@@ -10,8 +10,6 @@ In a copy, the files of other tables are sparse and hold only zeros. Replay does
 checkpoint, after which the first change of each page is a full-page image. The delayed standby itself does not advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re
@@ -21,7 +19,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequ
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import psycopg
 import structlog
@@ -63,7 +60,6 @@ from holdfast.system.threads import run_in_thread
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 _MAIN_FORK = re.compile(r"(\d+)/(\d+)(?:\.\d+)?\Z")
 _EXCLUDED = ("pg_wal", "postmaster.pid")
 _EXPORT_SETTINGS = {"constraint_exclusion": "off", "max_parallel_workers_per_gather": "0"}
@@ -202,7 +198,7 @@ class Extraction:
         dependents = list(dict.fromkeys(Dependent((heap.schema, heap.name), heap.is_logged) for heap in others))
         return PastTable(event, table, affected, dependents, objects if is_dropped and not partitions else ())
 
-    async def export(self, past: PastTable, receive: Callable[[AsyncIterator[bytes]], Awaitable[T]]) -> T:
+    async def export[T](self, past: PastTable, receive: Callable[[AsyncIterator[bytes]], Awaitable[T]]) -> T:
         """Pass the rows to ``receive`` in COPY's text format, followed by `END_OF_DATA` if they are complete."""
         base = self._base
         assert base is not None
@@ -226,7 +222,7 @@ class Extraction:
             script, size_bytes = await source.prepare_export(session, past.heaps, past.table.columns, encoding, role)
             return await self._run_copy(server, dbname, role, script, size_bytes, receive)
 
-    async def _run_copy(
+    async def _run_copy[T](
         self,
         server: IsolatedServer,
         dbname: str,

@@ -4,8 +4,6 @@ The rows are loaded by a superuser, so the copy has only types whose input runs 
 belongs to a superuser, so that no user can give the copy's name to another table meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The operator's side of a rescue."""
 
-from __future__ import annotations
-
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.backup.operations import run_job

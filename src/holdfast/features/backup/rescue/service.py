@@ -3,14 +3,11 @@
 The job runs on any node. Only the primary's own agent can connect to it as a superuser, so the job sends it the rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 import aiohttp
 import psycopg
@@ -53,7 +50,6 @@ from holdfast.postgres.session import APPLICATION_NAME, Connection
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
 
-RecordT = TypeVar("RecordT", bound=JsonRecord)
 _LENGTH_BYTES = 4
 
 
@@ -133,7 +129,7 @@ class RescueService:
             past.dropped_objects,
         )
 
-    async def _call_primary(
+    async def _call_primary[RecordT: JsonRecord](
         self, path: str, result_type: type[RecordT], header: JsonRecord, rows: AsyncIterator[bytes] | None = None
     ) -> RecordT:
         async def generate_body() -> AsyncIterator[bytes]:
@@ -203,7 +199,7 @@ async def _read_rows(body: aiohttp.StreamReader) -> AsyncIterator[bytes]:
             yield chunk
 
 
-async def _read_header(body: aiohttp.StreamReader, record_type: type[RecordT]) -> RecordT:
+async def _read_header[RecordT: JsonRecord](body: aiohttp.StreamReader, record_type: type[RecordT]) -> RecordT:
     try:
         return record_type.from_json(await body.readexactly(int.from_bytes(await body.readexactly(_LENGTH_BYTES))))
     except (asyncio.IncompleteReadError, StoredStateError) as error:

@@ -3,8 +3,6 @@
 Until the export, they read only catalogs, so the replayed lock of the dropping transaction does not block them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

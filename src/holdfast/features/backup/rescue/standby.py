@@ -1,7 +1,5 @@
 """An isolated hot standby that replays exactly the archived WAL that is written into its ``pg_wal``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -122,7 +120,7 @@ class ArchiveStandby:
             async with Wait(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
                 state = await read_replay_state(session)
-        except (psycopg.OperationalError, TimeoutError):
+        except psycopg.OperationalError, TimeoutError:
             return None
         if state.is_paused:  # the primary was restarted with a higher max_connections or a similar parameter
             await self.server.kill()

@@ -1,7 +1,5 @@
 """Requests and results of a rescue. Times are in Unix milliseconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final

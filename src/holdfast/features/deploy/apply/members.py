@@ -1,7 +1,5 @@
 """The sequence of `holdfast node add`, `switchover` and `node remove` that leads to the declared members."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

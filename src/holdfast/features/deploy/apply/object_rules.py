@@ -1,7 +1,5 @@
 """The differences in roles, databases and extensions. Functions raise `ConfigurationError`, which names the key."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter

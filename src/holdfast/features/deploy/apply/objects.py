@@ -1,7 +1,5 @@
 """Comparison of the declared roles and databases with the primary's. Passwords never leave the command's process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Checking and applying a declaration (docs/admin/apply.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from functools import partial

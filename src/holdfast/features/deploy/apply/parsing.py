@@ -3,8 +3,6 @@
 Errors quote no line of the file, in which the operator may have put a password by mistake.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

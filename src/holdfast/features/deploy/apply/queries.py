@@ -1,7 +1,5 @@
 """Reading and changing of roles, databases and extensions, as a superuser in a worker."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

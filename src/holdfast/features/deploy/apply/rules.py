@@ -3,8 +3,6 @@
 Functions raise `ConfigurationError`, which names the key.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

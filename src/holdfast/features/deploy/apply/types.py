@@ -1,7 +1,5 @@
 """A declaration, the catalog contents that it is compared with, and the resulting changes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args

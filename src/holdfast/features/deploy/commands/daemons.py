@@ -1,7 +1,5 @@
 """``holdfast run vip`` and ``holdfast run helper``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

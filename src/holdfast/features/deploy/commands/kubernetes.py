@@ -1,7 +1,5 @@
 """The hidden ``holdfast kubernetes``, which only the Helm chart runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Requests to the Kubernetes API, with the pod's service account ("Accessing the Kubernetes API from a Pod")."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

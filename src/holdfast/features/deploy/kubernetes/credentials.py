@@ -1,7 +1,5 @@
 """The contents of a release's Secrets. Existing passwords, and certificates from another CA, are never replaced."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence

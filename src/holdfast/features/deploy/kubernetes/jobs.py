@@ -4,8 +4,6 @@ Every step is derived from what exists, so either Job can be killed and run agai
 a restore or a clone takes as long as it takes; the next run of Helm ends a Job that still waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The start of a pod with an empty volume. Pods do not use the Kubernetes API, but read `ReleaseState` as files."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 from pathlib import Path

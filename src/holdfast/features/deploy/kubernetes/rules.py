@@ -1,7 +1,5 @@
 """The conditions for creating a cluster, and the order in which its pods are replaced."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """A release of the Helm chart, and what is known about its objects."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 

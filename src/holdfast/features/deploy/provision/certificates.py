@@ -1,7 +1,5 @@
 """Certificates that the operator has obtained from another CA, and the name that identifies etcd's members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reading and writing the output directory of ``holdfast init``, as texts by relative path."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Three-way merge of a generated file with the operator's edits."""
 
-from __future__ import annotations
-
 from difflib import SequenceMatcher
 
 

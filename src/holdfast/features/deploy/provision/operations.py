@@ -1,7 +1,5 @@
 """The files that bring the output directory of ``holdfast init`` into agreement with a request."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import tomllib

@@ -1,7 +1,5 @@
 """The contents of the directories of a host and of the operator, as texts by relative path."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 Functions raise `ConfigurationError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """The hosts of a cluster, and the rules that they must satisfy."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ These need no token, and the server closes the connection after one response (`h
 library would take a fifth of this process's memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -48,5 +46,5 @@ def is_serving_holder(page: bytes) -> bool:
         status = json.loads(page)
         address = status["virtual_address"]
         return bool(status["serving"] and address["is_holder"] and address["problem"] is None)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return False

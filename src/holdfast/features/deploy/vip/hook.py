@@ -4,8 +4,6 @@ The holder keeps comparing the provider's state with its own, because a former h
 later time. docs/admin/one-address.md describes the script's interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

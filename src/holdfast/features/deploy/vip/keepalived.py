@@ -1,7 +1,5 @@
 """The keepalived process, and what can be observed of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Access to the host's addresses, sockets and packet filter."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json
@@ -41,7 +39,7 @@ async def resolve_host(url: str) -> set[IPv4Address]:
     """Return the IPv4 addresses of a URL's host, or none if they cannot be found."""
     try:
         found = await asyncio.get_running_loop().getaddrinfo(urlsplit(url).hostname, None, family=socket.AF_INET)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     return {IPv4Address(address[0]) for *_, address in found}
 

@@ -4,8 +4,6 @@ Each names the holder and the hosts that its sender hears. They introduce an add
 lists of peers need not agree.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

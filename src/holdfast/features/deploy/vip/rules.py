@@ -3,8 +3,6 @@
 docs/internals/decisions/2026-12-29-virtual-address.md and 2027-01-02-unicast-address.md give the reasons.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -3,8 +3,6 @@
 A takeover does not depend on this process, and the last priority stays in effect while it is slow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

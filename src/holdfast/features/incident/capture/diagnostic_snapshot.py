@@ -3,8 +3,6 @@
 A source that cannot be read is represented by its error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Durable copy of one file into a capture, by reflink if possible, at low I/O priority."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Listing and ranking of the files of a stopped node that a capture may include."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

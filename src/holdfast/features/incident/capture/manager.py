@@ -1,7 +1,5 @@
 """Preparation of a capture of the local PostgreSQL instance, and supervision of the worker thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Listing, verification and download of captures through the agents' API."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable

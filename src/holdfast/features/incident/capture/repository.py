@@ -1,7 +1,5 @@
 """Captures on disk: reading, verification, decryption and retention."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

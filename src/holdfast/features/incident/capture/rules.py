@@ -1,7 +1,5 @@
 """Capture planning, retention and triggers, as pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 

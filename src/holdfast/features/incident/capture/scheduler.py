@@ -1,7 +1,5 @@
 """Scheduling of captures: before the data directory is modified, within a timeout, without delaying a promotion."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping

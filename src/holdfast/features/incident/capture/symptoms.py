@@ -3,8 +3,6 @@
 Statements are reported without their constants, because the event log has a wider audience than the snapshot.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ The manifest is uploaded last and marks the copy as complete. Uploaded files are
 upload resumes even after an agent restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ Each copied file is recorded immediately, so an interrupted capture can be resum
 shows that the data directory is unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """``holdfast incident``."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """``holdfast incident lost``."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence

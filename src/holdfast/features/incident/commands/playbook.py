@@ -1,7 +1,5 @@
 """Text rendering of an incident's steps as a timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 

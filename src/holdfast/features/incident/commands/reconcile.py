@@ -1,7 +1,5 @@
 """``holdfast incident lost reconcile``."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """``holdfast run btrfs-snapshot``."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

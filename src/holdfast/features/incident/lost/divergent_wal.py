@@ -1,7 +1,5 @@
 """Preservation and analysis of divergent WAL before pg_rewind destroys it (docs/internals/protocol.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

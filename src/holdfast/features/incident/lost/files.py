@@ -4,8 +4,6 @@ An encrypted file is a tar archive with one age file per part. A single age stre
 be unreadable at its end after a full disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Retrieval of lost transaction reports and salvaged rows from the agents."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator, Sequence

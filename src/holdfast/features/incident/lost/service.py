@@ -1,7 +1,5 @@
 """The agent's hook and HTTP routes for lost transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Table definitions and row changes of lost transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

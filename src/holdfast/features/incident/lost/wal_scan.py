@@ -1,7 +1,5 @@
 """Reading of divergent WAL, and of as much earlier WAL as its transactions need."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

@@ -1,7 +1,5 @@
 """Streaming reader of a ledger file: CSV with a header line, or JSON Lines."""
 
-from __future__ import annotations
-
 import csv
 import json
 import sys

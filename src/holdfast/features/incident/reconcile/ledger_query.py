@@ -1,7 +1,5 @@
 """Ledger read from a PostgreSQL query, through a cursor in a read-only transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

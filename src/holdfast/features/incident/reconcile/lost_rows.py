@@ -1,7 +1,5 @@
 """Loading of salvaged rows from all lost transaction reports, in the form needed for reconciliation."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

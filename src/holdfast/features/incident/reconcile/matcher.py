@@ -3,8 +3,6 @@
 Only entries that share a key with a lost row are kept in memory.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

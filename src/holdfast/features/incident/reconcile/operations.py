@@ -1,7 +1,5 @@
 """Reconciliation run: combines the lost rows, the ledger and the primary's current rows."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Lookup of a table's current rows by key, in the same text format as salvaged rows."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Classification of a key by whether it occurs in the ledger, in the lost rows and in the database."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

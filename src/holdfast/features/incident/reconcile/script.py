@@ -1,7 +1,5 @@
 """Generation of a recovery script limited to the transactions that reconciliation selected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Detection of duplicate ledger keys. The set is kept on disk because a ledger may not fit in memory."""
 
-from __future__ import annotations
-
 import sqlite3
 from hashlib import blake2b
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Selection of the lost transactions to re-apply, and detection of their dependencies."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

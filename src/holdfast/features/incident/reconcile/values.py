@@ -1,7 +1,5 @@
 """Canonical text forms of values, valid as PostgreSQL input, so that for example 1.0 and 1.00 compare equal."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The operator's function that checks a migration file."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 

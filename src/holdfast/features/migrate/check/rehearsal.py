@@ -1,7 +1,5 @@
 """The rehearsal of a migration on a restored backup, on the command's host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Interpretation of squawk's findings and of query plans."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

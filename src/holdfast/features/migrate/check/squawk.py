@@ -1,7 +1,5 @@
 """The linter squawk (https://squawkhq.com), which is an optional dependency."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

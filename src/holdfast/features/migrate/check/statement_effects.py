@@ -1,7 +1,5 @@
 """Measurement of the locks, rewrites and duration of statements, on a server that has no other client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Results of the checks of a migration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The rehearsal and the report of ``holdfast migrate check``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``holdfast migrate``."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterable
@@ -15,7 +13,6 @@ import click
 from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
-    CommandT,
     StepPrinter,
     cluster_options,
     echo,
@@ -76,7 +73,7 @@ def _reject_save_split(context: click.Context, parameter: click.Parameter, value
 _removed_save_split_option = click.option("--save-split", hidden=True, expose_value=False, callback=_reject_save_split)
 
 
-def _common_options(command: CommandT) -> CommandT:
+def _common_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Add the options that `_execute` takes."""
     command = cluster_options(json_option(command))
     for name, (minimum, text) in reversed(_LIMITS.items()):

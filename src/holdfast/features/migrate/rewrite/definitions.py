@@ -1,7 +1,5 @@
 """The query that returns every property of a table as SQL (manual, "System Catalogs")."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from holdfast.features.migrate.forms import Table

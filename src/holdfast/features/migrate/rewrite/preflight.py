@@ -1,7 +1,5 @@
 """The conditions under which a table cannot be replaced by a shadow table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

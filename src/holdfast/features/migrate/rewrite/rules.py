@@ -1,7 +1,5 @@
 """The statements that record a table's changes and transfer its rows to the shadow table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -4,13 +4,11 @@ Triggers only append the keys of changed rows to a log, which the command applie
 therefore never waits for the copy and never evaluates a conversion. The progress is read from the objects themselves.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import psycopg
 
@@ -25,8 +23,6 @@ from holdfast.features.migrate.rewrite.types import Definition, Stage, select_st
 from holdfast.features.migrate.session import MigrationSession, Row
 from holdfast.features.migrate.statements import Node, copy_node, format_statement, get_kind
 from holdfast.features.migrate.types import PREFIX, PREPARED_NAME, MigrationError, NoOnlineFormError, name_preparation
-
-T = TypeVar("T")
 
 _CHANGES_PER_BATCH: Final = 2000
 _SETTINGS: Final = (
@@ -128,7 +124,7 @@ class Rewrite:
     async def _execute(self, sql: str) -> None:
         await self._session.own_transaction(lambda: self._session.execute(join_statements([sql])))
 
-    async def _transaction(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _transaction[T](self, work: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
             await self.check_version()
             return await work()
@@ -237,7 +233,7 @@ class Rewrite:
             started_s = time.monotonic()
             try:
                 count = await self._transaction(partial(self.apply_changes, limit))
-            except (psycopg.errors.UniqueViolation, psycopg.errors.ExclusionViolation):
+            except psycopg.errors.UniqueViolation, psycopg.errors.ExclusionViolation:
                 # The other row may have changed too, with an entry after this batch.
                 count = await self._transaction(self.apply_changes)
             if count < limit:

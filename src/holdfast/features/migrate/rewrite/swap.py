@@ -4,8 +4,6 @@ Each table is first exchanged for an empty clone, on which the file's statements
 the definition that psql would give the table, and is exchanged for the shadow table if that has the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The properties of a table as SQL."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Summing and truncation of intervals, and the report on a period."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

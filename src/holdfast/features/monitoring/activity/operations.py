@@ -1,13 +1,11 @@
 """The activity history and the current sessions of all nodes. A refused token raises `ConfigurationError`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -28,7 +26,6 @@ from holdfast.features.monitoring.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS
 if TYPE_CHECKING:
     from holdfast.cluster.failover_history import FailoverHistory
 
-T = TypeVar("T")
 BEFORE_INCIDENT_S: Final = 600
 _REPORT_THREAD: Final = ThreadPoolExecutor(1, "activity-report")
 """One thread, so that the console's viewers neither multiply the decoded intervals nor delay its status."""
@@ -105,7 +102,7 @@ def _select_nodes(cluster: ClusterClient, node: str | None) -> Sequence[str]:
     return cluster.nodes if node is None else (node,)
 
 
-async def _ask_agents(
+async def _ask_agents[T](
     cluster: ClusterClient,
     nodes: Sequence[str],
     path: str,

@@ -1,7 +1,5 @@
 """Readings of the proxies' transaction counters, and their increase in one interval of the activity history."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Queries of sessions and locks, on the agent's connection for activity samples. All raise `PostgresError`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

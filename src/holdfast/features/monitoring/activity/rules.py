@@ -1,7 +1,5 @@
 """Blocking trees, and the conditions under which an operator may stop a session."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping

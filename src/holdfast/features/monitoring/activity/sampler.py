@@ -1,7 +1,5 @@
 """Samples of one server's sessions. Only a `BackendRow` contains the literals of a statement."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Sampling, storing and copying are separate tasks that share only a bounded buffe
 nothing else. Files are accessed on disk threads. The agent sends stored slots as they are; the caller decodes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -5,8 +5,6 @@ An interval's start determines its slot, and every slot has the same size, so no
 each node and one for the proxies. Nothing is synced: a torn or damaged slot fails zlib's checksum, and becomes a gap.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

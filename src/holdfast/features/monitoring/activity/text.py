@@ -1,7 +1,5 @@
 """The activity report as lines of text, for the command line and for incident reports."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Records and reports of the activity history. Times are Unix seconds, and statements have no literals."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Collection of the facts for `holdfast check tuning` from all nodes. A failure is recorded, and the rest continues."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Advice on memory, write contention and the limits of one table and one node."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Queries for `holdfast check tuning`. They read catalogs and statistics, and no table."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress

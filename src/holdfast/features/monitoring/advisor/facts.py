@@ -1,7 +1,5 @@
 """The facts that `holdfast check tuning` collects, and the advice that it derives from them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Advice on invalid, duplicate, unused and missing indexes."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator

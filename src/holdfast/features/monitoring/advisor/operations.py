@@ -1,7 +1,5 @@
 """The indexes that the agents have suggested, and their current state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

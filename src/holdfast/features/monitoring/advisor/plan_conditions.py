@@ -4,8 +4,6 @@ PostgreSQL qualifies every column with its table alias and parenthesizes every t
 counts as unindexable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

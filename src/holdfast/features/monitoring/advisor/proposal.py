@@ -4,8 +4,6 @@ Costs use the planner's defaults (PostgreSQL manual, "Planner Cost Constants"). 
 the most selective one leading. A range column can only be last.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

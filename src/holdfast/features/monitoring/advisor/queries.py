@@ -1,7 +1,5 @@
 """Catalog queries for the index advisor."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial

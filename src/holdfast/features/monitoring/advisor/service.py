@@ -1,7 +1,5 @@
 """Agent service that analyzes expensive statements on the primary and records index suggestions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tracking of statements that are stopped repeatedly or cause sustained load, to decide when to analyze their plans."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass

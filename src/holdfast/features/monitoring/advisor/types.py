@@ -1,7 +1,5 @@
 """Table statistics and index proposals."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from pydantic import JsonValue, TypeAdapter, ValidationError

@@ -1,7 +1,5 @@
 """Advice on wraparound, vacuuming, statistics and bloat (PostgreSQL manual, "Routine Vacuuming")."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

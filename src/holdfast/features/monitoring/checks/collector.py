@@ -1,7 +1,5 @@
 """The sections that the scheduler of the checks collects. It runs this module as a program for the hourly checks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Final

@@ -1,7 +1,5 @@
 """Recognition of a cluster that is being created, whose missing parts are no reason for an alarm yet."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Metrics of the cluster's findings, which the primary's agent serves."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final

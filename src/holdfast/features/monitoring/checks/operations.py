@@ -1,7 +1,5 @@
 """Collection of all findings."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Selection of the results of the scheduled checks that every view shows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The results never enter the node's report, so they affect neither the HA loop nor any operation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """``holdfast traffic activity`` and ``holdfast traffic cancel``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

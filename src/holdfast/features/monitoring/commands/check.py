@@ -1,7 +1,5 @@
 """``holdfast check``, and its subcommands ``now``, ``setup`` and ``tuning``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

@@ -1,7 +1,5 @@
 """``holdfast cluster monitoring``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """``holdfast traffic queries``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 

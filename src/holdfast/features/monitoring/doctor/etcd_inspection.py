@@ -1,7 +1,5 @@
 """Read-only inspection of one etcd member."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Collection of facts about the local host. The functions block, and change nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time
@@ -71,7 +69,7 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
 def _read_integer(path: Path) -> int | None:
     try:
         return int(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

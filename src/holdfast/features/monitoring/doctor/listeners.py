@@ -1,7 +1,5 @@
 """Connection attempts that show whether a listener is reachable and offers verified TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

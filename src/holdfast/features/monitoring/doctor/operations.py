@@ -1,7 +1,5 @@
 """Collection of the facts about a cluster. A failure is recorded as a fact, and never ends the collection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """The checks of ``holdfast check setup``. A missing fact gives the severity "unknown", never "passed"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

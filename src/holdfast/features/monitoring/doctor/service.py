@@ -1,7 +1,5 @@
 """The agent's route that reports facts about its host."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

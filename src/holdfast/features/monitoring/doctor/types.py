@@ -1,7 +1,5 @@
 """The facts that ``holdfast check setup`` collects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The Grafana dashboard, in the JSON model of Grafana 9 and later."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

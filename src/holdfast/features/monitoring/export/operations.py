@@ -1,7 +1,5 @@
 """Writing the monitoring configuration to a directory, without losing the operator's edits."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Mapping

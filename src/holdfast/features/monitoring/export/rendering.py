@@ -1,7 +1,5 @@
 """The contents of the exported files, as texts by relative path."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace

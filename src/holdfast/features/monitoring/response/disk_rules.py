@@ -1,7 +1,5 @@
 """The forecast of free space, the stages of the response to a shortage, and its cause."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field, replace

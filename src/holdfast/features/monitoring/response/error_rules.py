@@ -1,7 +1,5 @@
 """Findings about the errors that clients receive. The rules are explained in docs/internals/first-response.md."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

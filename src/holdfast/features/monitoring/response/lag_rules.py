@@ -1,7 +1,5 @@
 """The delay of writes while no promotable standby keeps up with the primary."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Mapping

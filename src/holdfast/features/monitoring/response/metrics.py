@@ -1,7 +1,5 @@
 """Metrics of the first response, which every agent serves."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.api.monitoring.exposition import Metric, Samples

@@ -1,7 +1,5 @@
 """Operator functions of the first response."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Collection of evidence from one server and its host."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from contextlib import suppress

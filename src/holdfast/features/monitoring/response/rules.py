@@ -1,7 +1,5 @@
 """The diagnosis: from the evidence of all nodes and proxies to the causes of five incidents."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Agent service that watches disks, memory and lag, takes the automatic actions, and serves the evidence."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

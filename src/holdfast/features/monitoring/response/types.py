@@ -1,7 +1,5 @@
 """Evidence that agents collect, and the diagnosis that is derived from it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

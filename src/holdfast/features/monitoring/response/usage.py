@@ -1,7 +1,5 @@
 """The rows and temporary files that each database of one server has written in the last minute."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

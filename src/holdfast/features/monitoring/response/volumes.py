@@ -1,7 +1,5 @@
 """The agent's tasks that grow its volumes, remove snapshots before they fill one, and check the host's hooks."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from datetime import UTC, datetime

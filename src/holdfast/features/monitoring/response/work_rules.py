@@ -1,7 +1,5 @@
 """Findings about work that spills to disk or was left unfinished."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The statement statistics of all nodes of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 from holdfast.api.client import ClusterClient

@@ -1,7 +1,5 @@
 """Queries of pg_stat_statements, through the extension in database ``postgres``."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 from typing import Any, Final, NamedTuple

@@ -1,12 +1,10 @@
 """Ranking of statements, and detection of those that became slower."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from holdfast.features.monitoring.statements.types import StatementOrder, StatementStats
 
@@ -80,16 +78,13 @@ class Slowdown(NamedTuple):
         return self.recent.total_ms - self.recent.calls * self.earlier.mean_ms
 
 
-_Ranked = TypeVar("_Ranked", Counters, StatementStats)
-
-
 def is_own_statement(text: str) -> bool:
     """Return whether a normalized statement is one that Holdfast sends as a client's role."""
     return _OWN_STATEMENT.match(text) is not None
 
 
-def rank(statements: Iterable[_Ranked], order: StatementOrder) -> list[_Ranked]:
-    def measure(s: _Ranked) -> float:
+def rank[Ranked: (Counters, StatementStats)](statements: Iterable[Ranked], order: StatementOrder) -> list[Ranked]:
+    def measure(s: Ranked) -> float:
         if order is StatementOrder.MEAN_TIME:
             return s.total_ms / s.calls
         if order is StatementOrder.TOTAL_TIME:

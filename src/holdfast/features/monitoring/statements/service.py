@@ -1,7 +1,5 @@
 """Agent service that takes snapshots of pg_stat_statements, and the route that reports on them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Statement statistics of one node and of a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final

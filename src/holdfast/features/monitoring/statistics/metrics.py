@@ -1,7 +1,5 @@
 """Definitions of the server and host metrics, and the accumulation of PostgreSQL's counters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Readings from the statistics views (PostgreSQL manual, "The Cumulative Statistics System") and from the kernel."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Agent service that samples statistics in the background, so that a scrape never waits for PostgreSQL or a disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import psutil

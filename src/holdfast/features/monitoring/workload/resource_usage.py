@@ -1,7 +1,5 @@
 """Measurement of the CPU time and temporary file usage of statements."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

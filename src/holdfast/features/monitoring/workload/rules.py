@@ -5,8 +5,6 @@ waiting for standbys is acknowledged without their confirmation (PostgreSQL manu
 Conflicts with replay on a standby are left to ``max_standby_streaming_delay``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

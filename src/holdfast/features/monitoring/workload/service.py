@@ -1,7 +1,5 @@
 """Agent service that enforces traffic class limits on the primary and on standbys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Descriptions of sessions for the event log, with the constants removed from their statements."""
 
-from __future__ import annotations
-
 from holdfast.core.sql.fingerprint import fingerprint
 
 

@@ -1,7 +1,5 @@
 """``holdfast adopt --from``, and its subcommands ``status``, ``cutover`` and ``abort``."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
 from functools import partial

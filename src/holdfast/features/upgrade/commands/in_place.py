@@ -1,7 +1,5 @@
 """The output of ``holdfast upgrade major --in-place``."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``holdfast upgrade major``."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The copying of one database into the cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

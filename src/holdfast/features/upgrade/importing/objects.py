@@ -1,7 +1,5 @@
 """The SQL objects of an import in the cluster, and its catalog queries, which need no superuser (pure)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from holdfast.features.upgrade.objects import READ_COLUMNS, build_subscription, build_table_refusals

@@ -1,13 +1,11 @@
 """The procedure of an import, and the functions behind ``holdfast adopt --from``. They raise `HoldfastError`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -27,7 +25,6 @@ from holdfast.postgres.session import DATABASE, NoResponseError
 from holdfast.system import schedule
 from holdfast.system.waiting import Wait
 
-T = TypeVar("T")
 _CUTOVER: Final = "holdfast adopt cutover"
 _RECORD: Final = ProcedureRecord(
     ProcedureKind.IMPORT, "", "the import", "holdfast adopt --from URI", "holdfast adopt abort"
@@ -65,7 +62,7 @@ async def _open_importer(cluster: ClusterClient) -> AsyncIterator[Importer]:
         yield await worker.open(Importer, DATABASE)
 
 
-async def _retry(cluster: ClusterClient, progress: Progress, action: Callable[[Importer], Awaitable[T]]) -> T:
+async def _retry[T](cluster: ClusterClient, progress: Progress, action: Callable[[Importer], Awaitable[T]]) -> T:
     """Run ``action`` in a new worker, and again after a restart of the source or a failover of the cluster."""
     for _ in range(ImportTimeouts.retries):
         try:

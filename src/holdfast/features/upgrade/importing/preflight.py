@@ -1,7 +1,5 @@
 """The checks before an import, and those that a cutover repeats. They change nothing, and raise `HoldfastError`."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Final
 

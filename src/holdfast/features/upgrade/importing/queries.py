@@ -1,7 +1,5 @@
 """The worker's part of an import. See docs/internals/decisions/2027-01-02-import.md."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Rules of an import: what is carried, under which name, and with which statements (pure)."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

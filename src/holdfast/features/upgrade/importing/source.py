@@ -1,7 +1,5 @@
 """Access to the source of an import, as a role that is no superuser. Everything here raises `HoldfastError`."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Data types of an import (pure). Roles and databases have their names in the source."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """``holdfast upgrade major --in-place``. The agents do the work, and none of it depends on the command's survival."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

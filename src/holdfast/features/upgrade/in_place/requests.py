@@ -1,7 +1,5 @@
 """The client of ``POST /upgrade``, for the command and for the primary's agent."""
 
-from __future__ import annotations
-
 import json
 
 from holdfast.api.agent_client import AgentClient

@@ -6,8 +6,6 @@ These invariants hold:
 - A node gives up either of its two directories only for a cluster state that rules that one out for good.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 

@@ -4,8 +4,6 @@ Requests only build a second data directory. The choice between the two is made 
 disk and the cluster state, so that it is the same after an error, a cancellation and a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The requests by which the command and the primary's agent direct an upgrade in place."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path

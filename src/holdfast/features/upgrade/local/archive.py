@@ -1,7 +1,5 @@
 """The archiving of the old version's last WAL, which follows the upgrade so that no client waits for it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The conditions of an in-place upgrade on one node, and the estimate of its downtime."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator, Mapping

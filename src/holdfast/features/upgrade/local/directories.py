@@ -4,8 +4,6 @@ The data directory, a separate WAL directory and each tablespace may be mount po
 the configuration and the operator's files, and only PostgreSQL's own entries are renamed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import signal

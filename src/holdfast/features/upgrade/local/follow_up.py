@@ -3,8 +3,6 @@
 Each returns notices for the operator, and raises `HoldfastError`.
 """
 
-from __future__ import annotations
-
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.types import Progress
 from holdfast.core.model.errors import BackupError, ConfigurationError

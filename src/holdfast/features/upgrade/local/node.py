@@ -1,7 +1,5 @@
 """The checks and the conversion of one node in an in-place upgrade (PostgreSQL manual, "pg_upgrade")."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import time

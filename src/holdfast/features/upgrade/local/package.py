@@ -8,8 +8,6 @@ relation is not logged. Here, a standby keeps all of its own files of a relation
 All functions block, and raise `PostgresError` and `OSError`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The worker's statements in a database that pg_upgrade has converted."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """Data types of one node's part in an in-place upgrade (pure)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

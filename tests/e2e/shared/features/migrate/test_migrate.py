@@ -1,7 +1,5 @@
 """`holdfast migrate` through the proxy of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

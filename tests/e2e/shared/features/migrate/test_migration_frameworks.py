@@ -1,7 +1,5 @@
 """The commands of Django and Alembic through a failover."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

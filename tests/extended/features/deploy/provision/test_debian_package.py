@@ -1,7 +1,5 @@
 """The manual's installation, upgrade and removal on minimal Debian systems. The tests use one cluster in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

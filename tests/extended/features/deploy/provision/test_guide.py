@@ -3,8 +3,6 @@
 The checks after each section only read, and wait for nothing, so that they cannot help the next section succeed.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import urllib.request

@@ -1,7 +1,5 @@
 """The installer on a host that has only what the services need."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

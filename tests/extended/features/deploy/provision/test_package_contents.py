@@ -1,7 +1,5 @@
 """The packages on each minimal Debian release, without a cluster. The tests use one system in order."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -58,7 +56,7 @@ def test_copyright_files_have_the_terms_of_bundled_code(run: Shell) -> None:
 
 def test_build_without_root_names_the_missing_packages(run: Shell) -> None:
     output = run("! setpriv --reuid=65534 /usr/lib/holdfast/current/bin/python /src/packaging/build deb 2>&1")
-    assert "as root, run apt-get install gcc python3-dev libc6-dev" in output
+    assert "as root, run apt-get install gcc libc6-dev" in output
 
 
 def test_debians_own_packages_can_be_added_and_removed(run: Shell) -> None:

@@ -1,7 +1,5 @@
 """The guide's playbook on minimal Debian hosts. The tests of a class use one cluster in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import resource

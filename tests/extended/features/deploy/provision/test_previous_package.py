@@ -1,7 +1,5 @@
 """A cluster that the previous release has built and installed is upgraded under load, as the manual describes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

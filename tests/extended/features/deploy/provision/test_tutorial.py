@@ -1,7 +1,5 @@
 """The tutorial without Ansible, with a wheel in place of the Debian package. The tests share its cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

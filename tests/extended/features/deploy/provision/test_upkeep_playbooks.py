@@ -1,7 +1,5 @@
 """Restores, a reinstallation and renewals on the guide's hosts. The tests use one cluster in order."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Captures of real data directories, including interruption, full disks, changing files and encryption."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

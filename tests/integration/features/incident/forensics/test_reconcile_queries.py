@@ -1,7 +1,5 @@
 """Key lookups that compare typed values and tolerate invalid input."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg.conninfo import make_conninfo
 

@@ -4,8 +4,6 @@ The oracle sees only snapshots of the tables, not the statements or the salvaged
 histories, and ``uid`` tells it whether a key still belongs to the same row.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from contextlib import suppress

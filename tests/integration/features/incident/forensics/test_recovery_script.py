@@ -1,7 +1,5 @@
 """Recovery scripts on schemas and conflicts that need particular care."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The lost transactions and the rewind of a region that kept committing after the other region was promoted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Salvaging the rows of lost transactions from an old primary and applying them to the new one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The listing of divergent WAL when parts of the WAL are unreadable."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.errors import PostgresError

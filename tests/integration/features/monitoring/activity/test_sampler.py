@@ -1,7 +1,5 @@
 """Sampling, recording and stopping of sessions on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """The facts that ``holdfast check setup`` collects from real listeners, files and etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

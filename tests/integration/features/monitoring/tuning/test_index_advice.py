@@ -1,7 +1,5 @@
 """Index suggestions from real query plans, and the privileges used for planning."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.monitoring.advisor.queries import suggest_index

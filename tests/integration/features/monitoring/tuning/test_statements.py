@@ -1,7 +1,5 @@
 """The agent's statement statistics on a real server."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Listing, measuring and stopping client sessions on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

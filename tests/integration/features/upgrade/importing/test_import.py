@@ -1,7 +1,5 @@
 """An import from a server without a superuser into a primary, without agents."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager

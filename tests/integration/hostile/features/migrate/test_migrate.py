@@ -1,7 +1,5 @@
 """A superuser's migration runs the hostile owner's code as a superuser only if psql does so with the same file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from unittest import mock

@@ -1,7 +1,5 @@
 """Backups, rehearsals and rescues run no code of a user-defined object in a superuser's session."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.backup.data_checks import check_data

@@ -1,7 +1,5 @@
 """Loading of a declaration without a cluster."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

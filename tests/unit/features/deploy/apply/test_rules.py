@@ -1,7 +1,5 @@
 """The differences between a declaration and a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rules of the chart's Jobs, and the files that Helm renders for them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The name that identifies etcd's members in supplied certificates."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.deploy.provision.certificates import find_member_name, lists_ip_address, may_be_member

@@ -1,7 +1,5 @@
 """Changes of an output directory through the cluster file."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -166,7 +164,7 @@ def test_no_host_keeps_a_replaced_secret(directory: Path) -> None:
 
 def test_lost_backup_key_is_not_replaced_with_that_of_the_other_region(directory: Path) -> None:
     region = directory.with_name("dr")
-    keys = FULL | {"name": "dr", "hosts": declare_hosts(4, 5, 6), "standby_of": "cluster"}
+    keys: dict[str, Any] = FULL | {"name": "dr", "hosts": declare_hosts(4, 5, 6), "standby_of": "cluster"}
     run_init(region, **keys)
     run_init(directory, backup={"repository": "/other"})
     (region / "secrets/backup-key").unlink()
@@ -203,7 +201,7 @@ def test_conflicting_edit_and_missing_secret_are_refused(directory: Path) -> Non
 
 @pytest.mark.parametrize("survivors", [1, 9, 30])
 def test_interrupted_update_is_completed(directory: Path, survivors: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    keys = FULL | {"hosts": declare_hosts(1, 2, 3, 4)}
+    keys: dict[str, Any] = FULL | {"hosts": declare_hosts(1, 2, 3, 4)}
     renames = [os.replace] * survivors
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", lambda *paths: renames.pop()(*paths))

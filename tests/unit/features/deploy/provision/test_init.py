@@ -1,7 +1,5 @@
 """The files that ``holdfast init`` writes, and the requests that it refuses."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

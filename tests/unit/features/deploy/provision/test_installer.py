@@ -1,7 +1,5 @@
 """The program of ``install.sh``, below a temporary root directory. tests/extended/hosts runs it under systemd."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

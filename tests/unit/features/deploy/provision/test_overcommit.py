@@ -1,7 +1,5 @@
 """The playbook's decision on memory overcommit, with substitutes for the kernel's files and for sysctl."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``holdfast init --proxy`` and ``--vip``, and the connection strings."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

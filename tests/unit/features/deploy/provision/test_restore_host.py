@@ -1,7 +1,5 @@
 """The host's part of the restore playbooks, below a temporary directory. The extended tier runs the playbooks."""
 
-from __future__ import annotations
-
 import importlib.util
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Sidecar proxies in the cluster file."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

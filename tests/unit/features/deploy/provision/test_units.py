@@ -1,7 +1,5 @@
 """The units that ``holdfast init`` and the Debian package share."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

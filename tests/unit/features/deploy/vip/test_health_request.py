@@ -1,7 +1,5 @@
 """The virtual address's requests to the HTTP server of agents and proxies."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

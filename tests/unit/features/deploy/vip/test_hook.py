@@ -1,7 +1,5 @@
 """The hook of a virtual address, as a real script whose provider is a file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from ipaddress import IPv4Address

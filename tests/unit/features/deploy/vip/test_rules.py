@@ -1,7 +1,5 @@
 """The interface, the router ID and the priority of a virtual address."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 import pytest

@@ -1,7 +1,5 @@
 """Handling of captures that were written in another manifest format."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Planning, triggers and retention of captures."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

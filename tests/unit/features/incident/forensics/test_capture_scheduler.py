@@ -1,7 +1,5 @@
 """The captures that precede a clone, and the wait for a volume snapshot."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Reading of external ledgers from files and queries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Classification of ledger entries and lost rows."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Canonical text form of values for reconciliation."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID

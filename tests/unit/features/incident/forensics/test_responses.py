@@ -1,7 +1,5 @@
 """Classification of lost commits, from the events that proxies and agents write."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

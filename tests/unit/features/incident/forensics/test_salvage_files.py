@@ -1,7 +1,5 @@
 """The files of a salvage, from the agent's writer to the output of the commands."""
 
-from __future__ import annotations
-
 import errno
 import json
 import tarfile

@@ -1,7 +1,5 @@
 """Tuple locations, net changes, replay steps and SQL output of salvage."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

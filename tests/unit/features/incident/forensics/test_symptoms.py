@@ -1,7 +1,5 @@
 """Detection of symptoms in a diagnostic snapshot, and their use in incident reports."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

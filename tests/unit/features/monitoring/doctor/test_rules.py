@@ -1,7 +1,5 @@
 """Each fault gives one finding with a fix, and a missing fact never passes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The actions against memory pressure and login storms."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

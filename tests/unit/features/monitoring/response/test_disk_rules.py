@@ -1,7 +1,5 @@
 """The forecast of free space, the stages of the response, and the cause of a shortage."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

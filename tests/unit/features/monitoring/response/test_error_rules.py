@@ -1,7 +1,5 @@
 """Client errors, from the counters of proxy workers to findings."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.client_errors import ClientErrors

@@ -1,7 +1,5 @@
 """The delay of writes, against a model of writers and standbys."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.features.monitoring.response.lag_rules import LagController, StandbyPosition

@@ -1,7 +1,5 @@
 """The diagnosis, the policy that turns actions off, and the recognition of writes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

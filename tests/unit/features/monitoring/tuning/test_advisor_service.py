@@ -1,7 +1,5 @@
 """The statements that the index advisor examines."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

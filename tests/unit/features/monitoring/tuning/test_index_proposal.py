@@ -1,7 +1,5 @@
 """Index proposals from query plans."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

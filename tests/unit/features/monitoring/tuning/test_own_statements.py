@@ -1,7 +1,5 @@
 """Recognition of the statements that Holdfast sends as a client's role."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.model.role_version import build_role_state_sql

@@ -1,7 +1,5 @@
 """Detection of slower statements, and removal of literals from their texts."""
 
-from __future__ import annotations
-
 import pytest
 
 from holdfast.core.sql.lexer import remove_literals

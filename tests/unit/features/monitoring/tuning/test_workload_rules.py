@@ -1,7 +1,5 @@
 """Detection of sessions that exceed the limits of their traffic class."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

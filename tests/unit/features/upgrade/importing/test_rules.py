@@ -1,7 +1,5 @@
 """The address of an import's source, and the rules that need no server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

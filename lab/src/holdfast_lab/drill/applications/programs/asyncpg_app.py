@@ -1,7 +1,5 @@
 """The application with asyncpg and its pool."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The application with Django's ORM and psycopg's pool."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The request loop of the Python programs."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

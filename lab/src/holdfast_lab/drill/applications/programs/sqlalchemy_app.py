@@ -1,7 +1,5 @@
 """The application with SQLAlchemy's ORM and psycopg."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

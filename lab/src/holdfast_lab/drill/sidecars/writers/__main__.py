@@ -3,8 +3,6 @@
 It connects as the variable WRITERS_DSN says, and prints the fields of each `Attempt` until its input ends.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

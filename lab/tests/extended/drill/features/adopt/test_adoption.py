@@ -1,7 +1,5 @@
 """The adoption drills, which hold the scenario and its checks, and the cases that they do not cover."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

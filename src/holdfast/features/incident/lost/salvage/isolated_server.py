@@ -1,7 +1,5 @@
 """Temporary standby, started on a copy of a stopped data directory, that replays WAL up to a chosen LSN."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ Objects describe the ``origin``, each ``table`` before its first row, each ``tra
 ``sequence``. A transaction without its object is incomplete.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """Salvage job: replays the divergent WAL on a copy and reads the rows of the lost transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ For each failover and database, the script loads the lost rows into the temporar
 ``restore.sql`` on them (docs/internals/decisions/2027-01-01-recovery-scripts-verify-their-outcome.md).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

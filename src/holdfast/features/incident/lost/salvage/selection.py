@@ -1,7 +1,5 @@
 """Selection of the lost transactions that a recovery script restores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum

@@ -3,24 +3,19 @@
 Every query reads in index order, so that SQLite does not sort in the system's temporary directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.lost_transactions import LostTransaction
 from holdfast.features.incident.lost.salvage.steps import TransactionChanges
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, RowWrite, TupleLocation
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 BATCH_ITEMS = 1000
 _BUFFER_BYTES = 1024 * 1024
@@ -116,7 +111,7 @@ class Spool:
         self._images_bytes = 0
         self._has_unread_inserts = False
 
-    async def run(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
         """Call a function in a thread. Raises `HostEnvironmentError` if the database fails or has failed before."""
 
         def call() -> T:
@@ -136,7 +131,7 @@ class Spool:
             await asyncio.gather(task, return_exceptions=True)
             raise
 
-    async def iter_batches(self, items: Iterator[T], size: int = BATCH_ITEMS) -> AsyncIterator[list[T]]:
+    async def iter_batches[T](self, items: Iterator[T], size: int = BATCH_ITEMS) -> AsyncIterator[list[T]]:
         """Consume a generator that uses the database. Raises the errors of `run`."""
         while batch := await self.run(lambda: list(islice(items, size))):
             yield batch

@@ -4,8 +4,6 @@ Before images are read before a step is replayed, and after images afterwards. A
 earlier in the step therefore starts a new step.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

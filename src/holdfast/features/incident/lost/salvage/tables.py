@@ -1,7 +1,5 @@
 """Reading of tuples from the salvage server by the locations recorded in the WAL."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
