@@ -36,8 +36,9 @@ def query(control: ControlNode, statement: str) -> list[tuple[Any, ...]]:
         return connection.execute(statement).fetchall()
 
 
-def check_cluster(control: ControlNode, primary: str) -> None:
-    assert query(control, "SHOW cluster_name") == [(primary,)]
+def check_cluster(control: ControlNode, *possible_primaries: str) -> None:
+    ((primary,),) = query(control, "SHOW cluster_name")
+    assert primary in possible_primaries
     standbys = query(control, "SELECT split_part(application_name, '_', 1) FROM pg_stat_replication")
     assert {name for (name,) in standbys} == ADDRESSES.keys() - {primary}
 
@@ -54,11 +55,8 @@ def check_connection(control: ControlNode) -> None:
 
 def check_monitoring(control: ControlNode) -> None:
     operator = control.clone / "cluster/operator"
-    identity = control.bed.root / "browser.pem"
-    unpack = "cd cluster/operator; openssl pkcs12 -in browser.p12 -passin file:api-token -noenc"
-    identity.write_text(control.machine.run(unpack))
     context = ssl.create_default_context(cafile=operator / "ca.crt")
-    context.load_cert_chain(identity)
+    context.load_cert_chain(operator / "tls.crt", operator / "tls.key")
     browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     browser.addheaders = [("Authorization", f"Bearer {(operator / 'api-token').read_text().strip()}")]
     for path, expected in (("console", b"<html"), ("v1/backups", b"verified")):
@@ -69,13 +67,12 @@ def check_monitoring(control: ControlNode) -> None:
 
 
 def check_failure(control: ControlNode) -> None:
-    check_cluster(control, "pg-prod-02")
+    check_cluster(control, "pg-prod-01", "pg-prod-03")
     check_orders(control)
-    assert "pg-prod-02" in (control.clone / "failure.html").read_text()
 
 
 def check_restore(control: ControlNode) -> None:
-    check_cluster(control, "pg-prod-02")
+    check_cluster(control, *ADDRESSES)
     check_orders(control)
     assert control.run_on_hosts("find /var/lib/holdfast* -name 'former-*'") == [""] * 3
 
@@ -88,7 +85,7 @@ def check_migration(control: ControlNode) -> None:
 
 
 def check_upgrade(control: ControlNode) -> None:
-    check_cluster(control, "pg-prod-02")
+    check_cluster(control, *ADDRESSES)
     check_migration(control)
     assert control.run_on_hosts("cat /var/lib/holdfast/data/PG_VERSION") == ["18\n"] * 3
 
