@@ -70,6 +70,8 @@ def _assemble(version: str, scratch: Path) -> None:
             sections[path.stem] = _read_license(record["license"], Path(record["extracted_package_dir"]))
     write(scratch / "result/licenses", format_sections(sections))
 
+    # This also excludes the packages in the user's home directory, in child processes too.
+    write(files / "pyvenv.cfg", "include-system-site-packages = false\n")
     python = files / "bin/python"
     python.symlink_to(f"python{version}")
     run(python, "-IB", "-c", _CHECK)
@@ -84,6 +86,8 @@ def _copy_needed_files(names: list[str], source: Path, target: Path) -> None:
         if _WANTED.match(name) and not _UNUSED.search(name):
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(source / name, target / name, follow_symlinks=False)
+            if not (source / name).is_symlink():  # the group can write some files of conda's packages
+                (target / name).chmod((source / name).stat().st_mode & 0o755)
 
 
 def _read_license(expression: str, package_dir: Path) -> str:

@@ -38,6 +38,12 @@ def test_programs_are_recent_and_no_service_is_enabled(run: Shell) -> None:
     assert run("find /etc/systemd /etc/init.d -name '*holdfast*' -o -name '*etcd*'") == ""
 
 
+def test_interpreter_uses_the_hosts_authorities_and_only_files_of_root(run: Shell) -> None:
+    code = "import site, ssl; print(site.ENABLE_USER_SITE, bool(ssl.create_default_context().get_ca_certs()))"
+    assert run(f"env -i /usr/lib/holdfast/current/bin/python -c '{code}'") == "False True\n"
+    assert run("find /usr/lib/holdfast ! -type l -perm /022") == ""
+
+
 def test_collection_and_schema_are_installed(run: Shell) -> None:
     run("diff -r /src/packaging/ansible /usr/share/ansible/collections/ansible_collections/holdfast/cluster")
     run("cmp /src/docs/reference/cluster.schema.json /usr/share/holdfast/cluster.schema.json")
@@ -45,7 +51,7 @@ def test_collection_and_schema_are_installed(run: Shell) -> None:
 
 def test_copyright_files_have_the_terms_of_bundled_code(run: Shell) -> None:
     expected = {
-        "holdfast": ["\nlibpq5\n", "The OpenSSL Project", "OpenLDAP Public License", "Leon Sorokin", "Tokio"],
+        "holdfast": ["\nlibpq5\n", "The OpenSSL Project", "OpenLDAP Public License", "Leon Sorokin", "Tokio", "PSF"],
         "holdfast-etcd": ["END OF TERMS AND CONDITIONS", "The Go Authors", "Uber Technologies"],
         "holdfast-pgbackrest": ["David Steele", "Permission is hereby granted"],
     }
