@@ -61,7 +61,7 @@ def group_findings(
     groups = [
         *(_group_host(host, findings, components, unused_upstream) for host in unreachable_hosts),
         *_group_agents(findings),
-        *_group_rehearsals(components),
+        *_group_rehearsals(findings, components),
         *_group_address_faults(findings, components),
     ]
     remaining = list(findings)
@@ -97,7 +97,7 @@ def _group_host(
     subjects = {component.subject for component in own}
     members = [finding for finding in findings if finding.subject in subjects and finding.code in _ABSENCE_CODES]
     members += (finding for finding in findings if finding.code == "not_streaming" and unused_upstream in subjects)
-    detail = "It neither accepts nor refuses connections."
+    detail = "It neither accepts nor refuses connections from this machine."
     hint = _HOST_HINT.format(host=host)
     return _Group(
         Finding(HOST_UNREACHABLE, Severity.ALARM, "the host does not respond", detail, hint, host),
@@ -115,13 +115,15 @@ def _group_agents(findings: Sequence[Finding]) -> Iterator[_Group]:
             )
 
 
-def _group_rehearsals(components: Sequence[Component]) -> Iterator[_Group]:
+def _group_rehearsals(findings: Sequence[Finding], components: Sequence[Component]) -> Iterator[_Group]:
     """Group the failures that have a host in common, and the credential, the kind of connection or the error."""
     hosts = {(component.kind, component.name): component.host for component in components}
     voters = {component.host: component.name for component in components if component.kind is ComponentKind.AGENT}
     similar = defaultdict[tuple[str, ...], list[_Attempt]](list)
     for component in components:
         for failure in component.failures:
+            if describe_failure(component, failure) not in findings:  # a missing target explains it
+                continue
             kind = TARGET_KINDS.get(failure.kind)
             target = hosts.get((kind, failure.target), "") if kind else ""
             key: tuple[str, ...] = (failure.kind,) if target else (component.host, failure.error)

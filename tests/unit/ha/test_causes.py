@@ -109,3 +109,11 @@ def test_unrelated_rehearsals_are_not_grouped() -> None:
         agent("n4"),
     ]
     assert set(group(components)) == set(describe_components(components))
+
+
+def test_failure_that_a_lost_host_explains_does_not_absorb_another() -> None:
+    rejected = failure(RehearsalKind.SERVER, "n2", "no pg_hba.conf entry")
+    failures = (failure(RehearsalKind.SERVER, "n1"), rejected)
+    proxy = Component(ComponentKind.PROXY, "10.0.0.2:6432", "n2", None, failures)
+    findings = group([agent("n1", problem=SILENT), agent("n2", failures[0]), proxy], lost=["n1"])
+    assert [finding.detail for finding in findings[1:]] == [rejected.error]
