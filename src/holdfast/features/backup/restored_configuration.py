@@ -47,7 +47,8 @@ def adapt_policy(policy: Policy, settings: NodeSettings) -> tuple[Policy, list[s
     if validate_policy(adapted, nodes):
         adapted = adapted.with_changes({"synchronous_node_count": None})
     kept = adapted.flatten()
-    return adapted, [f"{n} = {v}" for n, v in policy.get_non_default_values().items() if kept.get(n) != v]
+    omitted = {name: value for name, value in policy.get_non_default_values().items() if kept.get(name) != value}
+    return adapted, [f"{name} = {value}" for name, value in omitted.items() if not name.endswith(".zone")]
 
 
 def convert_backup_files(files: ServerFiles, control_values: Mapping[str, int]) -> ServerFiles:

@@ -103,7 +103,7 @@ def test_policy_of_a_larger_paused_cluster_is_adapted_and_the_omissions_are_name
     adapted, omitted = adapt_policy(policy, settings)
     assert adapted.get_non_default_values() == {"ramp_window_s": 7, "a.priority": 5}
     names = {text.split()[0] for text in omitted}
-    assert names == {"paused", "synchronous_node_count", "a.zone", "b.promotable", "e.readable"}
+    assert names == {"paused", "synchronous_node_count", "b.promotable", "e.readable"}
 
 
 @pytest.mark.extended
