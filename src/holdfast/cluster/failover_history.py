@@ -23,6 +23,7 @@ _FAILURE_MARGIN_MS = 30_000
 _SWITCHOVER_MARGIN_MS = 2000
 """The same after a switchover. It is shorter, because the old primary has closed all its connections."""
 _IMPACT_KINDS = ("clients.held", "outcomes.unknown")
+_SWITCHOVER_KINDS = ("switchover.started", "switchover.cancelled")
 _OPENING_KINDS = ("epoch.opened", "region.promoted")
 DEMOTION_KINDS = ("region.demoted", "region.fenced")
 _HEALTHY = {HealthState.HEALTHY.value, HealthState.UNKNOWN.value}
@@ -194,22 +195,31 @@ def _find_onset(events: Sequence[Event], start: int, opened: int) -> int:
     """Return the index at which the run of unhealthy statuses before the election began, or else ``opened``."""
     onset = opened
     max_lookback_ms = float(MAX_ONSET_LOOKBACK_MS)
+    recovered_voters = set()
+    is_cancelled = False
     for i in range(opened - 1, start - 1, -1):
         event = events[i]
-        if events[opened].time_ms - event.time_ms > max_lookback_ms or event.kind == "node.rejoined":
+        is_vote = event.kind == "health_status.changed"
+        is_recovery = is_vote and event.detail.get("state") in _HEALTHY
+        if events[opened].time_ms - event.time_ms > max_lookback_ms:
             break
-        if event.kind == "failover.approved":
+        if onset != opened and (is_recovery or event.kind == "node.rejoined"):
+            break
+        if is_recovery:  # between the other voters' statuses and the election
+            recovered_voters.add(event.source)
+        elif event.kind == "failover.approved":
             max_lookback_ms = math.inf  # manual approval has no time limit
-        if event.kind == "health_status.changed" and event.detail.get("state") in _HEALTHY:
-            break
-        if event.kind in ("health_status.changed", "switchover.started"):
+        elif event.kind == "switchover.cancelled":
+            is_cancelled = True
+        is_request = event.kind == "switchover.started" and not is_cancelled
+        if is_request or (is_vote and event.source not in recovered_voters):
             onset = i
     return onset
 
 
 _PRE_ELECTION_KINDS = (
     "health_status.changed",
-    "switchover.started",
+    *_SWITCHOVER_KINDS,
     "failover.approved",
     "postgres.stopped",
     "repair.started",
@@ -229,6 +239,7 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
     began_at_ms = events[0].time_ms
     opened = next(e for e in events if e.kind in _OPENING_KINDS)
     promotion = next((e for e in events if e.kind == "region.promoted"), None)
+    requests = [e.kind for e in events if e.kind in _SWITCHOVER_KINDS and e.time_ms <= opened.time_ms]
     served = next((e for e in events if e.kind == "epoch.serving" and e.time_ms >= opened.time_ms), None)
     old_primary = (
         str(previous_serving.detail.get("leader") or previous_serving.detail.get("node") or previous_serving.source)
@@ -243,7 +254,7 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
     return FailoverHistory(
         switchover=promotion.detail.get("fencing") == ""
         if promotion is not None
-        else any(e.kind == "switchover.started" for e in events if e.time_ms <= opened.time_ms),
+        else requests[-1:] == ["switchover.started"],
         epoch=served.epoch if served is not None else max(e.epoch for e in events),
         old_primary=old_primary,
         new_primary=str(served.detail.get("leader") or served.source) if served is not None else None,

@@ -1,5 +1,6 @@
 """The story with which ``holdfast status`` and the console begin."""
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile
@@ -8,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.accounting.loss_proof import assess_losses, get_quorums_by_epoch
 from holdfast.cluster.failover_history import FailoverHistory, split_by_failover
 from holdfast.core.model.event import Event
-from holdfast.core.model.findings import Finding
+from holdfast.core.model.findings import Finding, Severity, get_group
 from holdfast.core.model.formatting import format_utc, pluralize
 from holdfast.core.model.health_report import Story
 from holdfast.core.model.lost_transactions import LostTransactionReport
@@ -19,7 +20,9 @@ if TYPE_CHECKING:
 
 RECENT_MS: Final = 3_600_000
 """Time for which a failover is told although the former primary has returned."""
-_FAILURE_STATES: Final = ("dead", "unreachable", "hung", "storage stalled", "disk full")
+_STORAGE_STATES: Final = ("storage stalled", "disk full")
+"""The failures that make a server hang or exit in turn."""
+_FAILURE_STATES: Final = ("dead", "unreachable", "hung", *_STORAGE_STATES)
 
 LostReports = tuple[Sequence[LostTransactionReport], Sequence[str]]
 """The agents' reports on lost transactions, and the nodes whose reports are missing."""
@@ -27,10 +30,11 @@ LostReports = tuple[Sequence[LostTransactionReport], Sequence[str]]
 
 @dataclass(frozen=True, slots=True)
 class PrimaryChange:
-    """The failover or switchover that led to the present primary, with the epochs that it opened."""
+    """The last failover or switchover that concerns the operator."""
 
     history: FailoverHistory
     epochs: tuple[int, ...]
+    """The epochs that it opened, and those of all other recent failovers."""
     health_state: str
     """The assessment of the former primary that led to the election; empty if none was recorded."""
     detected_ms: float
@@ -38,36 +42,41 @@ class PrimaryChange:
 
 
 def find_change(status: ClusterStatus, events: Sequence[Event], now_ms: float) -> PrimaryChange | None:
-    """Return the last change of the primary if the former one is missing, or if it is a recent failover."""
-    for history, own_events in split_by_failover(events)[-1:]:
-        is_missing = history.rejoined_ms is None and any(
-            node.name == history.old_primary and node.name != status.primary and not node.streaming
-            for node in status.nodes
-        )
-        is_recent = not history.switchover and now_ms - history.began_at_ms < RECENT_MS
-        is_planned = history.switchover and status.healthy
-        is_current = history.epoch == status.epoch and not status.primary_lost
-        if (
-            is_current
-            and status.primary not in status.unreachable_hosts
-            and (is_missing or is_recent)
-            and not is_planned
-        ):
-            epochs = (*get_quorums_by_epoch(own_events), history.epoch)
-            return PrimaryChange(history, epochs, *_find_detection(history, own_events))
-    return None
+    """Return the last change of the primary if the former one is missing, or else the last recent failover."""
+    changes = split_by_failover(events)
+    if not changes or status.primary_lost or status.primary in status.unreachable_hosts:
+        return None
+    last, _ = changes[-1]
+    if last.epoch != status.epoch:
+        return None
+    told = [change for change in changes if not change[0].switchover and now_ms - change[0].began_at_ms < RECENT_MS]
+    is_missing = last.rejoined_ms is None and any(
+        node.name == last.old_primary and node.name != status.primary and not node.streaming for node in status.nodes
+    )
+    if is_missing and not (last.switchover and status.healthy):
+        told.append(changes[-1])
+    if not told:
+        return None
+    epochs = {epoch for history, own_events in told for epoch in (*get_quorums_by_epoch(own_events), history.epoch)}
+    history, own_events = told[-1]
+    return PrimaryChange(history, tuple(sorted(epochs)), *_find_detection(history, own_events))
 
 
 def _find_detection(history: FailoverHistory, events: Sequence[Event]) -> tuple[str, float]:
-    """Return the last failure state of the former primary and its start. The history can begin with mere overload."""
-    state = ""
-    detected_ms = history.began_at_ms + (history.opened_ms or 0)
+    """Return the failure state that the incident's analysis takes for the cause, and the time of its first vote."""
+    votes_by_state = defaultdict[str, list[Event]](list)
     for event in takewhile(lambda event: event.kind != "epoch.opened", events):
-        new_state = str(event.detail.get("state"))
-        if event.kind == "health_status.changed" and new_state in _FAILURE_STATES and new_state != state:
-            state = new_state
-            detected_ms = event.time_ms
-    return state, detected_ms
+        state = str(event.detail.get("state"))
+        if event.kind == "health_status.changed" and state in _FAILURE_STATES:
+            votes_by_state[state].append(event)
+    if not votes_by_state:
+        return "", history.began_at_ms + (history.opened_ms or 0)
+
+    def rank(state: str) -> tuple[bool, int]:
+        return state in _STORAGE_STATES, len({vote.source for vote in votes_by_state[state]})
+
+    state = max(votes_by_state, key=rank)
+    return state, votes_by_state[state][0].time_ms
 
 
 def tell_story(
@@ -82,7 +91,7 @@ def tell_story(
     ``findings`` are grouped and sorted. ``events`` is the whole event log; it is empty, and ``lost_reports`` is None,
     if that has not been read.
     """
-    causes = [finding for finding in findings if finding.is_serious]
+    causes = _order_causes(status, findings)
     if not status.running or not (causes or change):
         return None
     failures = [_name_cause(causes[0])] if causes else []
@@ -92,7 +101,9 @@ def tell_story(
     response = _describe_response(status, causes)
     is_electing = status.primary_lost is not None or status.phase in ("electing", "promoting")
     data_loss = "unknown until there is a primary" if is_electing else ""
-    if status.primary in status.unreachable_hosts and not is_electing:
+    if _is_primary_only_hidden(status) and not is_electing:
+        response = response or "none: the voters last found the primary working; check the path from this machine"
+    elif status.primary in status.unreachable_hosts and not is_electing:
         response = response or "none yet: the voters have not agreed that the primary has failed"
         data_loss = "unknown while the primary does not respond"
     elif change is None and status.unreachable_hosts and status.primary and not is_electing and events:
@@ -104,16 +115,33 @@ def tell_story(
             state = f" ({change.health_state})" if change.health_state else ""
             failures.append(f"the failure of {primary}{state} was detected at {_format_time(change.detected_ms)}")
         if history.serving_ms is not None:
-            response = "; ".join(filter(None, (_describe_change(history, history.serving_ms), response)))
+            moved = "" if history.new_primary == status.primary else f"the primary is now {status.primary}"
+            response = "; ".join(filter(None, (_describe_change(history, history.serving_ms), moved, response)))
             data_loss = _describe_loss(change, events, lost_reports)
     next_step = causes[0].remedy if causes else "Read the report with `holdfast incident show`."
     if causes and (causes[0].sql or causes[0].commands):
-        next_step = "Follow the hint of the first finding."
+        next_step = f"Follow the hint of the finding {causes[0].code}."
     if status.wait_reason is not None:
         next_step = status.wait_reason
     is_following = status.region is not None and status.region.role != "primary"
     data_loss = "" if is_following else data_loss
     return Story(status.epoch, title, "; ".join(failures), response, data_loss, status.tolerates, next_step)
+
+
+def _order_causes(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:
+    """Return the serious findings. An alarm about the serving primary precedes the loss of another host."""
+    causes = [finding for finding in findings if finding.is_serious]
+    if not causes or causes[0].code != HOST_UNREACHABLE or status.primary in status.unreachable_hosts:
+        return causes
+    own = [cause for cause in causes if cause.subject == status.primary and cause.severity is Severity.ALARM]
+    urgent = [cause for cause in own if not get_group(cause.code).is_symptom]
+    return [*urgent, *(cause for cause in causes if cause not in urgent)]
+
+
+def _is_primary_only_hidden(status: ClusterStatus) -> bool:
+    """Return whether the primary does not respond to this process, although a majority of the voters reaches it."""
+    reaching = [voter for voter in status.voters if voter.health_status in ("healthy", "overloaded")]
+    return status.primary in status.unreachable_hosts and len(reaching) >= status.votes_needed
 
 
 def _format_time(unix_ms: float) -> str:

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from pydantic import JsonValue
 
-from holdfast.cluster.status import ClusterStatus, NodeStatus, read_status
+from holdfast.cluster.status import ClusterStatus, NodeStatus, VoterStatus, read_status
 from holdfast.cluster.story import RECENT_MS, LostReports, find_change, tell_story
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
@@ -84,3 +84,51 @@ def test_earlier_failover_is_not_told_during_the_next(status: ClusterStatus) -> 
     story = tell(replace(status, unreachable_hosts=("n2",)), REJOINED, LOST)
     assert story.response.startswith("none yet")
     assert story.data_loss.startswith("unknown")
+
+
+@pytest.mark.parametrize("kind", ["health_status.changed", "switchover.started"])
+def test_later_change_of_the_primary_does_not_hide_a_possible_loss(status: ClusterStatus, kind: str) -> None:
+    events = [
+        *fail_over(),
+        event(70, "n1", "clone.started", 2),
+        event(75, "n1", "node.rejoined", 2),
+        event(80, "n3", kind, 2, about="n2", state="dead"),
+        event(81, "n3", "epoch.opened", 3, quorum=str(Quorum(frozenset({N3}), 1))),
+        event(82, "n3", "epoch.serving", 3, leader="n3"),
+        event(90, "n2", "node.rejoined", 3),
+    ]
+    story = tell(replace(status, epoch=3, primary="n3", healthy=True, nodes=()), events)
+    assert "the former primary n1 was rewound or cloned" in story.data_loss
+    assert "n3" in story.response
+
+
+@pytest.mark.parametrize("started_s", [20, 40], ids=["before the overload", "during the overload"])
+def test_crash_after_a_cancelled_switchover_is_a_failover(status: ClusterStatus, started_s: int) -> None:
+    request = [event(started_s, "n1", "switchover.started", 1), event(started_s + 1, "n1", "switchover.cancelled", 1)]
+    events = sorted([*fail_over(), *request], key=lambda event: event.time_ms)
+    assert tell(status, events) == tell(status, fail_over())
+
+
+@pytest.mark.parametrize("kind", ["health_status.changed", "node.rejoined"])
+def test_recovery_of_another_node_does_not_hide_the_votes(status: ClusterStatus, kind: str) -> None:
+    events = fail_over()
+    events.insert(3, Event(60_500, "n3", kind, 1, None, {"about": "n1", "state": "healthy"}))
+    assert tell(status, events) == tell(status, fail_over())
+
+
+def test_storage_failure_is_told_instead_of_the_exit_that_it_caused(status: ClusterStatus) -> None:
+    events = fail_over("dead")
+    events.insert(2, event(45, "n2", "health_status.changed", 1, about="n1", state="disk full"))
+    assert tell(status, events).failure.endswith("(disk full) was detected at 1970-01-01 00:00:45 UTC")
+
+
+def test_alarm_about_the_primary_precedes_the_loss_of_another_host(status: ClusterStatus) -> None:
+    full = Finding("disk_full", Severity.ALARM, "no space", hint="Free space.", subject="n2")
+    story = tell(status, (), LOST, full)
+    assert (story.title, story.next_step) == ("n2: no space (and 1 further problem)", full.remedy)
+
+
+def test_primary_that_the_voters_reach_is_not_told_as_failed(status: ClusterStatus) -> None:
+    voters = tuple(VoterStatus(name, "healthy", "", None, False, ()) for name in ("n1", "n3"))
+    story = tell(replace(status, unreachable_hosts=("n2",), voters=voters, votes_needed=2), (), LOST)
+    assert ("from this machine" in story.response, story.data_loss) == (True, "")
