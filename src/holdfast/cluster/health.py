@@ -62,7 +62,7 @@ async def _diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport
 
 def group_by_cause(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:
     unused_upstream = None if any(node.streaming for node in status.nodes) else status.primary
-    return group_findings(findings, status.components, status.unreachable_hosts, unused_upstream)
+    return group_findings(findings, status.components, status.unreachable_hosts, unused_upstream, status.primary)
 
 
 def explain_degradation(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:
@@ -75,6 +75,7 @@ def explain_degradation(status: ClusterStatus, findings: Sequence[Finding]) -> l
 def _describe_degradation(status: ClusterStatus) -> Finding:
     message = f"the fault tolerance is reduced or unknown ({status.tolerates})"
     hint = ""
+    subject = ""
     if status.paused:
         message = "automatic failover is paused"
         hint = "Run `holdfast resume`."
@@ -83,8 +84,11 @@ def _describe_degradation(status: ClusterStatus) -> Finding:
         hint = "Start the supervisor with `holdfast up`."
     elif any(finding.code == "proxy_reconnecting" for finding in status.list_findings()):
         hint = "A proxy is reconnecting to etcd, which may be electing a leader. Check again in a few seconds."
+    else:
+        named = {blocker.partition(":")[0] for blocker in status.blockers}
+        subject = " and ".join(node.name for node in status.nodes if node.name in named)
     reasons = (*status.blockers, *(str(loss) for loss in status.hosts if loss.problems))
-    return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(reasons), hint)
+    return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(reasons), hint, subject)
 
 
 def escalate_outdated_checks(finding: Finding) -> Finding:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from holdfast.core.model.components import Component, ComponentKind
-from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.findings import Finding, Severity, get_group, sort_findings
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.ha.components import TARGET_KINDS, describe_failure
 from holdfast.ha.health_checks import describe_unreachable_peers
@@ -20,6 +20,8 @@ _ABSENCE_CODES: Final = frozenset(
     }
 )
 """The findings that say no more about their subject than that it does not respond."""
+_STREAMING_CODES: Final = ("not_streaming", "wal_receive_stalled", "server_failing")
+_NO_ETCD_LEADER: Final = "etcdserver: no leader"
 _CREDENTIAL_ERRORS: Final = (
     r"password authentication failed|\bpostgres\.replication_password_file\b",
     r"\bSSL|\btls\.\w+_file\b",
@@ -52,6 +54,7 @@ def group_findings(
     components: Sequence[Component],
     unreachable_hosts: Collection[str],
     unused_upstream: str | None = None,
+    primary: str | None = None,
 ) -> list[Finding]:
     """Return the findings, with those that another explains moved into its ``consequences``.
 
@@ -61,14 +64,15 @@ def group_findings(
     groups = [
         *(_group_host(host, findings, components, unused_upstream) for host in unreachable_hosts),
         *_group_agents(findings),
-        *_group_rehearsals(findings, components),
+        *_group_declared_effects(findings),
+        *_group_rehearsals(findings, components, primary),
         *_group_address_faults(findings, components),
     ]
     remaining = list(findings)
     causes = []
     for cause, members, unanswered in groups:
-        found = [finding for finding in members if finding in remaining]
-        if not found:
+        found = [finding for finding in dict.fromkeys(members) if finding in remaining]
+        if not found or (cause.code != HOST_UNREACHABLE and found[0] != members[0]):  # the cause is an effect itself
             continue
         found += (finding for finding in remaining if _lacks_only(finding, unanswered, groups))
         remaining = [finding for finding in remaining if finding not in found]
@@ -115,7 +119,21 @@ def _group_agents(findings: Sequence[Finding]) -> Iterator[_Group]:
             )
 
 
-def _group_rehearsals(findings: Sequence[Finding], components: Sequence[Component]) -> Iterator[_Group]:
+def _group_declared_effects(findings: Sequence[Finding]) -> Iterator[_Group]:
+    """Group by `CodeGroup.effects`, and by the effects of those. The cause is an alarm if any of them is."""
+    for cause in sort_findings(findings):
+        members = [cause]
+        for member in members:  # the list grows
+            codes = get_group(member.code).effects.split() if member.is_serious else ()
+            members += [f for f in findings if f.subject == cause.subject and f.code in codes and f not in members]
+        if len(members) > 1:
+            has_alarm = any(member.severity is Severity.ALARM for member in members)
+            yield _Group(replace(cause, severity=Severity.ALARM) if has_alarm else cause, members)
+
+
+def _group_rehearsals(
+    findings: Sequence[Finding], components: Sequence[Component], primary: str | None
+) -> Iterator[_Group]:
     """Group the failures that have a host in common, and the credential, the kind of connection or the error."""
     hosts = {(component.kind, component.name): component.host for component in components}
     voters = {component.host: component.name for component in components if component.kind is ComponentKind.AGENT}
@@ -141,12 +159,29 @@ def _group_rehearsals(findings: Sequence[Finding], components: Sequence[Componen
             is_elsewhere = reporter.kind is ComponentKind.AGENT and common != {reporter.host}
             message = f"on {reporter.host}, {cause.message}" if is_elsewhere else cause.message
             cause = replace(cause, message=message, subject=" and ".join(sorted(common)))
+        members += (effect for attempt in attempts for effect in _find_effects(attempt, findings, components, primary))
         affects_agents = any(attempt.failure.kind == RehearsalKind.AGENT for attempt in attempts)
         yield _Group(cause, members, [voters[host] for host in common if host in voters and affects_agents])
 
 
+def _find_effects(
+    attempt: _Attempt, findings: Sequence[Finding], components: Sequence[Component], primary: str | None
+) -> list[Finding]:
+    """Return the findings that follow from the failure of a connection on which replication depends."""
+    failure = attempt.failure
+    if failure.kind == RehearsalKind.DCS_PEER:
+        subjects = {c.subject for c in components if c.kind is ComponentKind.DCS and c.host in attempt.hosts}
+        return [finding for finding in findings if finding.subject in subjects and _NO_ETCD_LEADER in finding.detail]
+    if failure.kind == RehearsalKind.SERVER and failure.target == primary:
+        own = [f for f in findings if f.subject == attempt.reporter.subject and f.code in _STREAMING_CODES]
+        return own if any(finding.code == "not_streaming" for finding in own) else []
+    return []
+
+
 def _group_address_faults(findings: Sequence[Finding], components: Sequence[Component]) -> Iterator[_Group]:
     """Group the hosts that report the same fault of the virtual address, such as several holders."""
-    for problem in dict.fromkeys(c.problem for c in components if c.kind is ComponentKind.VIP and c.problem):
-        if members := [f for f in findings if f.code == "component_missing" and f.detail == problem]:
+    # The two ends of a blocked path name the same addresses in the opposite order.
+    problems = (c.problem for c in components if c.kind is ComponentKind.VIP and c.problem)
+    for words in dict.fromkeys(frozenset(problem.split()) for problem in problems):
+        if members := [f for f in findings if f.code == "component_missing" and set(f.detail.split()) == words]:
             yield _Group(members[0], members)

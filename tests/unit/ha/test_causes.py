@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+import pytest
+
 from holdfast.core.model.components import Component, ComponentKind
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
@@ -117,3 +119,40 @@ def test_failure_that_a_lost_host_explains_does_not_absorb_another() -> None:
     proxy = Component(ComponentKind.PROXY, "10.0.0.2:6432", "n2", None, failures)
     findings = group([agent("n1", problem=SILENT), agent("n2", failures[0]), proxy], lost=["n1"])
     assert [finding.detail for finding in findings[1:]] == [rejected.error]
+
+
+def test_standby_that_cannot_connect_to_the_primary_has_one_alarm() -> None:
+    components = [agent("n1"), agent("n2", failure(RehearsalKind.SERVER, "n1")), agent("n3")]
+    effects = [Finding(code, Severity.ALARM, "", subject="n2") for code in ("not_streaming", "server_failing")]
+    findings = [*describe_components(components), *effects]
+    assert summarize(group_findings(findings, components, (), primary="n1")) == [("rehearsal_failed", "n2", 2)]
+    assert len(group_findings(findings, components, (), primary="n3")) == 3
+
+
+def test_etcd_member_without_a_leader_is_a_consequence_of_its_blocked_peer_port() -> None:
+    def count_alarms(problem: str) -> int:
+        members = [Component(ComponentKind.DCS, "n1", "n1", problem), Component(ComponentKind.DCS, "n2", "n2")]
+        return len(group([agent("n1", failure(RehearsalKind.DCS_PEER, "n2")), *members]))
+
+    assert count_alarms("etcdserver: no leader") == 1
+    assert count_alarms(SILENT) == 2
+
+
+@pytest.mark.parametrize("code", ["disk_full", "storage_stalled"])
+def test_failed_storage_explains_the_failures_of_its_own_server(code: str) -> None:
+    own = [Finding(name, Severity.ALARM, "", subject="n1") for name in ("not_streaming", code, "server_failing")]
+    other = Finding("not_streaming", Severity.ALARM, "", subject="n2")
+    assert summarize(group([], *own, other)) == [(code, "n1", 2), ("not_streaming", "n2", 0)]
+
+
+def test_reason_for_a_full_disk_takes_over_its_effects_and_its_severity() -> None:
+    effects = [Finding(code, Severity.ALARM, "", subject="n1") for code in ("disk_full", "not_streaming")]
+    reason = Finding("data_growth", Severity.ERROR, "", subject="n1")
+    (finding,) = group([], *effects, reason)
+    assert (finding.code, finding.severity, len(finding.consequences)) == ("data_growth", Severity.ALARM, 2)
+    assert len(group([], *effects, replace(reason, severity=Severity.WARNING))) == 2
+
+
+def test_path_that_blocks_vrrp_in_both_directions_is_one_alarm() -> None:
+    ends = [("n1", "from a do not reach b"), ("n2", "from b do not reach a")]
+    assert len(group([Component(ComponentKind.VIP, host, host, problem) for host, problem in ends])) == 1

@@ -30,6 +30,8 @@ class CodeGroup:
     """Its last sentence names a command, and also completes the hints that name none."""
     is_symptom: bool = False
     """True if another finding usually explains these, even a less severe one."""
+    effects: str = ""
+    """Codes, separated by spaces, that a serious finding of this group explains if they have the same subject."""
 
     @property
     def next_step(self) -> str:
@@ -38,6 +40,7 @@ class CodeGroup:
 
 SERVICE_LOGS: Final = "On that host, run `journalctl -u 'holdfast-*' -n 50`."
 SERVER_LOG_COMMAND: Final = "`tail /var/lib/holdfast/data.holdfast/log/*` (beside postgres.data_dir)"
+_STORAGE_EFFECTS: Final = "server_failing check_failed not_streaming wal_receive_stalled"
 
 # Other groups share the runbook and the remedy of these.
 OUTAGE: Final = CodeGroup(
@@ -129,10 +132,18 @@ GROUPS: Final = (
         "Check the power and the network of the host. `holdfast check failover` shows what a failover needs.",
     ),
     OUTAGE,
-    DISK_SPACE,
+    replace(DISK_SPACE, effects=_STORAGE_EFFECTS),
+    CodeGroup(
+        290,
+        "storage_stalled",
+        Area.NOW,
+        "runbooks/findings.md",
+        SERVICE_LOGS,
+        effects=f"ha_loop_stalled {_STORAGE_EFFECTS}",
+    ),
     CodeGroup(
         300,
-        "operator_required process_failing storage_stalled process_stopped agent_unreachable dcs_not_writable "
+        "operator_required process_failing process_stopped agent_unreachable dcs_not_writable "
         "ha_loop_stalled proxy_unavailable configuration_invalid locale_missing tablespace_missing not_a_member "
         "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified "
         "policy_unreadable component_missing rehearsal_failed server_failing",

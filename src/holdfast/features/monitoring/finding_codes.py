@@ -22,6 +22,7 @@ GROUPS: Final = (
         DISK_SPACE,
         rank=200,
         codes="inodes temp_files archiver region_slot standby_slot slot wal_size data_growth disk_filling",
+        effects="disk_full",
     ),
     replace(
         DISK_SPACE,
