@@ -55,7 +55,7 @@ async def open_as_reader(cluster: HostCluster, node: str) -> AsyncIterator[Conso
         [token],
         client_certificates=[{"origin": cluster.api_url(name), **files} for name in cluster.nodes],
         ignore_https_errors=True,
-        viewport={"width": 1360, "height": 900},
+        viewport={"width": 1440, "height": 900},
     ) as console:
         await console.sign_in(token)
         yield console
@@ -69,6 +69,15 @@ async def wait_for_stored_traffic(cluster: HostCluster, intervals: int) -> None:
         return sum(point is not None and point.total_per_s >= 1 for point in report.traffic) >= intervals
 
     assert await wait_until(is_stored, TIMEOUT_S, 2)
+
+
+async def check_first_screen(console: Console, old: str, new: str) -> None:
+    page = console.page
+    await expect(page.locator("#headline h1")).to_have_text(f"Degraded: host {old} does not respond")
+    answers = [f"primary {old} .* detected at", f"promoted {new}", "not ruled out", "must not fail", "Check the power"]
+    await expect(page.locator("#story dd")).to_have_text([re.compile(answer, re.IGNORECASE) for answer in answers])
+    for selector in ("#story", "#topology"):
+        await expect(page.locator(selector)).to_be_in_viewport(ratio=1)
 
 
 async def check_history(console: Console, lost_at: str, new: str) -> None:
@@ -102,13 +111,15 @@ async def test_console_opened_after_a_failover_shows_the_time_before_it(tmp_path
         async with run_client(cluster, HOSTILE, "SELECT pg_sleep(0.5)"):
             await wait_for_stored_traffic(cluster, 3)
         old = await cluster.require_serving_primary("test the console")
-        cluster.hosts[old].kill()
+        await asyncio.to_thread(cluster.hosts[old].power_off)
         lost_at = time.strftime("%H:%M:%S", time.gmtime(time.time() // 10 * 10))
         await wait_for_stored_traffic(cluster, 3)
         new = await cluster.require_serving_primary("test the console")
 
         console = await stack.enter_async_context(open_as_reader(cluster, new))
         page = console.page
+        await check_first_screen(console, old, new)
+        await page.screenshot(path=tmp_path / "first-screen.png")
         await check_history(console, lost_at, new)
         await console.open_tab("Overview")
         states = [name + ("no response" if name == old else "healthy") for name in sorted(cluster.nodes)]
