@@ -71,13 +71,14 @@ async def wait_for_stored_traffic(cluster: HostCluster, intervals: int) -> None:
     assert await wait_until(is_stored, TIMEOUT_S, 2)
 
 
-async def check_first_screen(console: Console, old: str, new: str) -> None:
+async def check_first_screen(console: Console, old: str, new: str, screenshot: Path) -> None:
     page = console.page
     await expect(page.locator("#headline h1")).to_have_text(f"Degraded: host {old} does not respond")
     answers = [f"primary {old} .* detected at", f"promoted {new}", "not ruled out", "must not fail", "Check the power"]
     await expect(page.locator("#story dd")).to_have_text([re.compile(answer, re.IGNORECASE) for answer in answers])
+    await page.screenshot(path=screenshot)
     for selector in ("#story", "#topology"):
-        await expect(page.locator(selector)).to_be_in_viewport(ratio=1)
+        await expect(page.locator(selector)).to_be_in_viewport(ratio=1, timeout=5000)
 
 
 async def check_history(console: Console, lost_at: str, new: str) -> None:
@@ -118,8 +119,7 @@ async def test_console_opened_after_a_failover_shows_the_time_before_it(tmp_path
 
         console = await stack.enter_async_context(open_as_reader(cluster, new))
         page = console.page
-        await check_first_screen(console, old, new)
-        await page.screenshot(path=tmp_path / "first-screen.png")
+        await check_first_screen(console, old, new, tmp_path / "first-screen.png")
         await check_history(console, lost_at, new)
         await console.open_tab("Overview")
         states = [name + ("no response" if name == old else "healthy") for name in sorted(cluster.nodes)]
