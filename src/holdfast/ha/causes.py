@@ -23,7 +23,7 @@ _ABSENCE_CODES: Final = frozenset(
 _STREAMING_CODES: Final = ("not_streaming", "wal_receive_stalled", "server_failing")
 _NO_ETCD_LEADER: Final = "etcdserver: no leader"
 _CREDENTIAL_ERRORS: Final = (
-    r"password authentication failed|\bpostgres\.replication_password_file\b",
+    r"password authentication failed|\bpostgres\.\w+_password_file\b",
     r"\bSSL|\btls\.\w+_file\b",
 )
 """For each kind of credential, the error of PostgreSQL or OpenSSL, or the name of the setting."""
@@ -146,6 +146,8 @@ def _group_rehearsals(
             target = hosts.get((kind, failure.target), "") if kind else ""
             key: tuple[str, ...] = (failure.kind,) if target else (component.host, failure.error)
             key = next(((pattern,) for pattern in _CREDENTIAL_ERRORS if re.search(pattern, failure.error)), key)
+            if failure.kind == RehearsalKind.AGREEMENT:  # if all standbys differ, the primary is the common host
+                target = hosts.get((ComponentKind.AGENT, failure.target), "")
             similar[key].append(_Attempt(component, failure, {component.host, target} - {""}))
     for attempts in similar.values():
         common = set.intersection(*(attempt.hosts for attempt in attempts))

@@ -156,3 +156,11 @@ def test_reason_for_a_full_disk_takes_over_its_effects_and_its_severity() -> Non
 def test_path_that_blocks_vrrp_in_both_directions_is_one_alarm() -> None:
     ends = [("n1", "from a do not reach b"), ("n2", "from b do not reach a")]
     assert len(group([Component(ComponentKind.VIP, host, host, problem) for host, problem in ends])) == 1
+
+
+def test_primary_from_whose_password_file_all_standbys_differ_is_the_subject() -> None:
+    differs = failure(RehearsalKind.AGREEMENT, "n1", "postgres.superuser_password_file does not contain the password")
+    assert summarize(group([agent("n1"), agent("n2", differs), agent("n3", differs)])) == [
+        ("rehearsal_failed", "n1", 1)
+    ]
+    assert summarize(group([agent("n1"), agent("n2", differs), agent("n3")])) == [("rehearsal_failed", "n2", 0)]

@@ -45,7 +45,8 @@ def test_interpreter_uses_the_hosts_authorities_and_only_files_of_root(run: Shel
 
 
 def test_collection_and_schema_are_installed(run: Shell) -> None:
-    run("diff -r /src/packaging/ansible /usr/share/ansible/collections/ansible_collections/holdfast/cluster")
+    installed = "/usr/share/ansible/collections/ansible_collections/holdfast/cluster"
+    run(f"diff -r --exclude=__pycache__ /src/packaging/ansible {installed}")
     run("cmp /src/docs/reference/cluster.schema.json /usr/share/holdfast/cluster.schema.json")
 
 
