@@ -22,10 +22,8 @@ _ABSENCE_CODES: Final = frozenset(
 """The findings that say no more about their subject than that it does not respond."""
 _STREAMING_CODES: Final = ("not_streaming", "wal_receive_stalled", "server_failing")
 _NO_ETCD_LEADER: Final = "etcdserver: no leader"
-_CREDENTIAL_ERRORS: Final = (
-    r"password authentication failed|\bpostgres\.\w+_password_file\b",
-    r"\bSSL|\btls\.\w+_file\b",
-)
+_TLS_ERROR: Final = r"\bSSL|\btls\.\w+_file\b"
+_CREDENTIAL_ERRORS: Final = (r"password authentication failed|\bpostgres\.\w+_password_file\b", _TLS_ERROR)
 """For each kind of credential, the error of PostgreSQL or OpenSSL, or the name of the setting."""
 _HOST_HINT: Final = (
     "Check the power and the network of {host}. Its services start when it boots. If it cannot return, replace it: see "
@@ -169,11 +167,14 @@ def _group_rehearsals(
 def _find_effects(
     attempt: _Attempt, findings: Sequence[Finding], components: Sequence[Component], primary: str | None
 ) -> list[Finding]:
-    """Return the findings that follow from the failure of a connection on which replication depends."""
+    """Return the findings about etcd and replication that follow from a failed rehearsal."""
     failure = attempt.failure
+    subjects = {c.subject for c in components if c.kind is ComponentKind.DCS and c.host in attempt.hosts}
+    missing = [finding for finding in findings if finding.subject in subjects and finding.code == "component_missing"]
     if failure.kind == RehearsalKind.DCS_PEER:
-        subjects = {c.subject for c in components if c.kind is ComponentKind.DCS and c.host in attempt.hosts}
-        return [finding for finding in findings if finding.subject in subjects and _NO_ETCD_LEADER in finding.detail]
+        return [finding for finding in missing if _NO_ETCD_LEADER in finding.detail]
+    if failure.kind == RehearsalKind.START and re.search(_TLS_ERROR, failure.error):  # etcd uses the same files
+        return [finding for finding in missing if re.search(_TLS_ERROR, finding.detail)]
     if failure.kind == RehearsalKind.SERVER and failure.target == primary:
         own = [f for f in findings if f.subject == attempt.reporter.subject and f.code in _STREAMING_CODES]
         return own if any(finding.code == "not_streaming" for finding in own) else []

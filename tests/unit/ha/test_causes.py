@@ -164,3 +164,9 @@ def test_primary_from_whose_password_file_all_standbys_differ_is_the_subject() -
         ("rehearsal_failed", "n1", 1)
     ]
     assert summarize(group([agent("n1"), agent("n2", differs), agent("n3")])) == [("rehearsal_failed", "n2", 0)]
+
+
+@pytest.mark.parametrize(("problem", "count"), [("[SSL: TLSV1_ALERT_INTERNAL_ERROR]", 1), (SILENT, 2)])
+def test_unusable_certificate_explains_the_tls_errors_of_its_hosts_etcd_member(problem: str, count: int) -> None:
+    invalid = failure(RehearsalKind.START, "", "tls.cert_file cannot be used")
+    assert len(group([agent("n1", invalid), Component(ComponentKind.DCS, "n1", "n1", problem)])) == count
