@@ -74,8 +74,8 @@ _NEVER_IMPLICIT: Final = (
 _OBJECTS_SQL: Final = f"""
 WITH routines AS (
   SELECT 'p' || p.oid AS key, tableoid, p.*, (SELECT lanname FROM pg_language l WHERE l.oid = prolang AND lanpltrusted)
-  FROM pg_proc p WHERE p.oid = ANY ($2::oid[])
-), relations AS (SELECT tableoid, * FROM pg_class WHERE oid = ANY ($3::oid[])
+  FROM pg_proc p WHERE p.oid = ANY ($2::oid[]) OR proname = ANY ($1::name[])
+), relations AS (SELECT tableoid, * FROM pg_class WHERE oid = ANY ($3::oid[]) OR relname = ANY ($1)
 ), types AS (SELECT tableoid, * FROM pg_type WHERE $4::bool AND oid >= 16384 AND typtype = 'd'
 ), {build_walk("$4")}, keyed AS (
   SELECT CASE owner_class WHEN 'pg_proc'::regclass THEN 'p' || owner WHEN 'pg_class'::regclass THEN 'r' || owner
@@ -92,16 +92,17 @@ UNION ALL SELECT key, 'effect', 'WRITES' FROM keyed WHERE writes AND catalog = '
 UNION ALL SELECT 'implicit', 'use', 'p' || refobjid FROM pg_depend
   WHERE $4 AND refclassid = 'pg_proc'::regclass AND refobjid >= 16384
     AND classid <> ALL ('{{{_NEVER_IMPLICIT}}}'::regclass[])
-UNION ALL SELECT 'n' || proname, 'use', 'p' || oid FROM pg_proc WHERE proname = ANY ($1::name[])
-UNION ALL SELECT 'n' || relname, 'use', 'r' || oid FROM pg_class WHERE relname = ANY ($1)
+UNION ALL SELECT 'n' || proname, 'use', 'p' || oid FROM routines WHERE proname = ANY ($1)
+UNION ALL SELECT 'n' || relname, 'use', 'r' || oid FROM relations WHERE relname = ANY ($1)
 UNION ALL SELECT 'unusual', 'use', 'p' || oid FROM pg_proc WHERE $5::bool AND oid >= 16384 AND proname ~ '[^a-zA-Z0-9_]'
 UNION ALL SELECT 'unusual', 'use', 'r' || oid FROM pg_class WHERE $5 AND oid >= 16384 AND relname ~ '[^a-zA-Z0-9_]'
 UNION ALL SELECT 'r' || oid, 'effect',
     CASE WHEN relkind NOT IN ('r', 'p', 'v', 'm', 'S', 'c', 'i', 'I', 't') THEN 'UNKNOWN'
       WHEN relpersistence = 'u' THEN 'UNLOGGED' ELSE 'READS' END
   FROM relations
-UNION ALL SELECT key, CASE provolatile WHEN 'v' THEN 'volatile' ELSE 'stable' END, proname::text
-  FROM routines WHERE oid < 16384
+UNION ALL SELECT 'p' || oid, CASE provolatile WHEN 'v' THEN 'volatile' ELSE 'stable' END, proname::text
+  FROM pg_proc WHERE oid = ANY (ARRAY(
+    SELECT oid FROM (SELECT oid FROM routines UNION SELECT unnest(used_routines) FROM parts) AS used WHERE oid < 16384))
 UNION ALL SELECT key, 'source', prosrc FROM routines
   WHERE oid >= 16384 AND lanname IN ('sql', 'plpgsql') AND octet_length(prosrc) <= {SOURCE_BYTES_MAX}
 UNION ALL SELECT key, 'effect', CASE
@@ -117,6 +118,9 @@ UNION ALL SELECT key, 'effect', CASE
     ELSE 'UNKNOWN' END
   FROM routines WHERE oid >= 16384"""
 """The rows for `ObjectReader`. The languages 12 and 13 are internal and C.
+
+Planning the query costs more than running it. To save further queries, it also returns the complete rows of the
+objects that have the names, and of the built-in routines that any of its objects uses.
 
 Index support functions, which take the type internal, are volatile only because they declare nothing. So are
 most routines in SQL and PL/pgSQL. Their volatility counts only if they may write in a way that `_WRITE` does not find.
@@ -205,7 +209,7 @@ class ObjectReader:
     def receive(self, row: InspectionRow) -> None:
         key, kind, value = row
         self._dropped.discard(key)
-        summary = self._objects[key]
+        summary = self._objects.setdefault(key, CodeSummary())
         match kind:
             case b"use":
                 summary.uses.add(value)
