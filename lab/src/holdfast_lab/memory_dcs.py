@@ -160,16 +160,17 @@ class MemoryBackend:
                 lease_state.keys.discard(key)
         self._wake()
 
-    def _list_prefix(self, prefix: str) -> DcsSnapshot:
+    def _list_prefix(self, prefix: str, end: str | None = None) -> DcsSnapshot:
         self.expire_leases()
-        result = sorted((e for k, e in self._state.entries.items() if k.startswith(prefix)), key=lambda e: e.key)
+        entries = (entry for key, entry in self._state.entries.items() if _is_in_range(key, prefix, end))
+        result = sorted(entries, key=lambda entry: entry.key)
         return DcsSnapshot(tuple(result), self._state.revision)
 
     def _changes_since(self, revision: int) -> list[KeyPut | KeyDeleted]:
         history = self._state.history
         return history[bisect_right(history, revision, key=_revision) :]
 
-    def _keys_by_creation(self, prefix: str) -> list[str]:
+    def _keys_by_creation(self, prefix: str | tuple[str, ...]) -> list[str]:
         created = self._state.created
         return sorted((key for key in created if key.startswith(prefix)), key=created.__getitem__)
 
@@ -296,7 +297,7 @@ class MemoryDcs:
         self.backend._schedule_expiry()
         await self._simulate_response()
 
-    async def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+    async def watch(self, prefix: str, end: str | None = None) -> AsyncIterator[WatchEvent]:
         backend = self.backend
         seen = generation = -1
         live: bool | None = None
@@ -315,7 +316,7 @@ class MemoryDcs:
                     continue
             else:
                 if seen < backend._state.compacted or generation != backend._generation:
-                    snapshot = backend._list_prefix(prefix)
+                    snapshot = backend._list_prefix(prefix, end)
                     seen = snapshot.revision
                     generation = backend._generation
                     observe_clocks(self.clock, self._keys, WatchResync(snapshot))
@@ -324,7 +325,7 @@ class MemoryDcs:
                 batch = backend._changes_since(seen)
                 seen = backend._state.revision
                 for change in batch:
-                    if _key(change).startswith(prefix):
+                    if _is_in_range(_key(change), prefix, end):
                         observe_clocks(self.clock, self._keys, change)
                         yield change
                 if batch:
@@ -350,7 +351,7 @@ class MemoryDcs:
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
         await self._simulate_request()
-        keys = self.backend._keys_by_creation(self._keys.events)[-limit:] if limit > 0 else []
+        keys = self.backend._keys_by_creation(self._keys.event_logs)[-limit:] if limit > 0 else []
         events = tuple(Event.from_json(self.backend._state.entries[key].value) for key in keys)
         await self._simulate_response()
         return events
@@ -394,6 +395,10 @@ async def _wait_for_event(event: asyncio.Event, seconds: float) -> bool:
 
 def _revision(change: KeyPut | KeyDeleted) -> int:
     return change.entry.revision if isinstance(change, KeyPut) else change.revision
+
+
+def _is_in_range(key: str, prefix: str, end: str | None) -> bool:
+    return key.startswith(prefix) and (end is None or key < end)
 
 
 def _key(change: KeyPut | KeyDeleted) -> str:

@@ -297,7 +297,7 @@ class DcsCache:
             if key == keys.cluster_state:
                 self.cluster_state = None
                 self.parse_error = str(error)
-        return not key.startswith((keys.event_log_prefix, keys.clocks, keys.archive, keys.error_budget))
+        return not key.startswith((*keys.event_logs, keys.clocks, keys.archive, keys.error_budget))
 
     def _forget_removed_nodes(self) -> None:
         """Drop the nodes of which the DCS has no trace, unless it was emptied or restored from a backup."""

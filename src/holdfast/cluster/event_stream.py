@@ -11,7 +11,7 @@ from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import Event
 from holdfast.dcs import interface
 from holdfast.dcs.hlc import sort_causally
-from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
+from holdfast.dcs.interface import KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.system.tasks import cancel_and_wait
 
 
@@ -19,14 +19,16 @@ async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
     """Yield the existing events, then each batch of new ones, indefinitely. Unparsable entries are skipped."""
     keys = DcsKeys(cluster.name)
     seen = set[str]()
-    changes = cast("AsyncGenerator[WatchEvent]", cluster.dcs().watch(keys.events))
+    changes = cast("AsyncGenerator[WatchEvent]", cluster.dcs().watch(keys.prefix))
     async with contextlib.aclosing(changes):
         async for change in changes:
             records: tuple[interface.DcsEntry, ...] = ()
-            if isinstance(change, KeyPut):
+            if isinstance(change, WatchResync):
+                records = tuple(entry for entry in change.snapshot.entries if entry.key.startswith(keys.event_logs))
+            elif isinstance(change, KeyPut) and change.entry.key.startswith(keys.event_logs):
                 records = (change.entry,)
-            elif isinstance(change, WatchResync):
-                records = change.snapshot.entries
+            elif isinstance(change, KeyPut | KeyDeleted):
+                continue
             events = _parse_events(entry for entry in records if entry.key not in seen)
             if isinstance(change, WatchResync):
                 seen.clear()

@@ -27,7 +27,7 @@ from holdfast.dcs.etcd_gateway import (
     EtcdResponse,
     JsonObject,
 )
-from holdfast.dcs.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_prefix
+from holdfast.dcs.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_range
 from holdfast.dcs.event_order import AppendNumbers, choose_partition, is_forged, observe_clocks
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
@@ -129,7 +129,7 @@ class EtcdDcs:
 
     async def list(self, prefix: str) -> DcsSnapshot:
         try:
-            return await read_prefix(self._gateway, prefix)
+            return await read_range(self._gateway, build_key_range(prefix))
         except EtcdRejectedError as error:
             raise _translate_error(error) from error
 
@@ -171,13 +171,10 @@ class EtcdDcs:
             if error.code != NOT_FOUND:
                 raise _translate_error(error) from error
 
-    def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
-        return self._watch(prefix)
-
-    async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+    async def watch(self, prefix: str, end: str | None = None) -> AsyncIterator[WatchEvent]:
         self._gateway.follow_members()
-        changes = cast("AsyncGenerator[WatchEvent]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
-        proxy_prefixes = (*self._keys.list_proxy_prefixes(), self._keys.sidecars)
+        changes = cast("AsyncGenerator[WatchEvent]", EtcdWatch(self._gateway, prefix, end, self._timeouts).changes())
+        proxy_prefixes = (*self._keys.list_proxy_prefixes(), self._keys.sidecars, self._keys.sidecar_events)
         async with contextlib.aclosing(changes):
             async for change in changes:
                 if not _get_changed_key(change).startswith(proxy_prefixes):  # a proxy changes no member
@@ -203,9 +200,13 @@ class EtcdDcs:
         """Order events by create revision, which does not depend on clocks."""
         if limit <= 0:
             return ()  # etcd treats 0 as unlimited
-        body = {**build_key_range(self._keys.events), **_sort_options("DESCEND", limit)}
+        options = _sort_options("DESCEND", limit)
+        entries: list[DcsEntry] = []
+        for prefix in self._keys.event_logs:
+            response = await self._call("/v3/kv/range", {**build_key_range(prefix), **options})
+            entries += parse_entries(response.body)
         events = []
-        for entry in parse_entries((await self._call("/v3/kv/range", body)).body):
+        for entry in sorted(entries, key=lambda entry: entry.revision)[-limit:]:
             try:
                 event = Event.from_json(entry.value)
             except StoredStateError as error:
@@ -215,7 +216,7 @@ class EtcdDcs:
                 _log.warning("event_log.entry_unreadable", key=entry.key, reason="a proxy may not write this event")
                 continue
             events.append(event)
-        return tuple(reversed(events))
+        return tuple(events)
 
     async def close(self) -> None:
         await self._gateway.close()

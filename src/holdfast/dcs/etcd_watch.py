@@ -70,11 +70,12 @@ _NEWEST = {"sort_target": "MOD", "sort_order": "DESCEND", "limit": "1", "keys_on
 
 
 class EtcdWatch:
-    """Watch of one key prefix."""
+    """Watch of one key prefix, optionally only up to the key ``end``."""
 
-    def __init__(self, gateway: EtcdGateway, prefix: str, timeouts: Timeouts) -> None:
+    def __init__(self, gateway: EtcdGateway, prefix: str, end: str | None, timeouts: Timeouts) -> None:
         self._gateway = gateway
         self._prefix = prefix
+        self._range = build_key_range(prefix, end)
         self._timeout_s = timeouts.dcs_watch_timeout_ms / 1000
         self._silence_timeout = Backoff(self._timeout_s, max_factor=4)
         self._retry_s = timeouts.dcs_retry_interval_ms / 1000
@@ -124,7 +125,7 @@ class EtcdWatch:
             if target is not None:
                 self._target = target
                 return None
-        snapshot = await read_prefix(self._gateway, self._prefix)
+        snapshot = await read_range(self._gateway, self._range)
         newest = max(snapshot.entries, key=lambda entry: entry.revision, default=None)
         self._checkpoint = WatchCheckpoint(snapshot.revision, newest.key if newest else None, newest)
         self._target = CatchUpTarget(snapshot.revision)
@@ -132,11 +133,10 @@ class EtcdWatch:
 
     async def _find_resume_target(self, checkpoint: WatchCheckpoint) -> CatchUpTarget | None:
         """Return None if the checkpoint has been compacted or is not in etcd's history."""
-        prefix_range = build_key_range(self._prefix)
         at_checkpoint = {"revision": str(checkpoint.revision), "limit": "1"}
         try:
             is_in_history = await self._is_in_history(checkpoint)
-            before = await self._gateway.call("/v3/kv/range", {**prefix_range, **at_checkpoint, "count_only": True})
+            before = await self._gateway.call("/v3/kv/range", {**self._range, **at_checkpoint, "count_only": True})
         except EtcdRejectedError as rejection:
             if rejection.code != OUT_OF_RANGE:  # compacted, or a future revision after a restore
                 raise
@@ -145,7 +145,7 @@ class EtcdWatch:
         if not is_in_history:
             _log.warning("dcs.history_lost", prefix=self._prefix, reason="history differs; etcd may have been restored")
             return None
-        current = await self._gateway.call("/v3/kv/range", {**prefix_range, **_NEWEST})
+        current = await self._gateway.call("/v3/kv/range", {**self._range, **_NEWEST})
         newest = max((entry.revision for entry in parse_entries(current.body)), default=0)
         pending = newest > checkpoint.revision or before.body.get("count") != current.body.get("count")
         return CatchUpTarget(current.revision, pending, newest)
@@ -160,7 +160,7 @@ class EtcdWatch:
 
     async def _read_entry(self, key: str | None, revision: int) -> DcsEntry | None:
         """Return what ``key`` or, without one, the first key of the prefix had at ``revision``."""
-        keys = build_key_range(self._prefix) if key is None else {"key": encode(key)}
+        keys = self._range if key is None else {"key": encode(key)}
         response = await self._gateway.call("/v3/kv/range", {**keys, "revision": str(revision), "limit": "1"})
         return next(iter(parse_entries(response.body)), None)
 
@@ -168,7 +168,7 @@ class EtcdWatch:
         assert self._checkpoint is not None
         # Current releases of etcd answer no progress request until they have reached the start revision.
         start = str(self._checkpoint.revision)
-        return {"create_request": {**build_key_range(self._prefix), "start_revision": start, "progress_notify": True}}
+        return {"create_request": {**self._range, "start_revision": start, "progress_notify": True}}
 
     async def _await_message(self, stream: GatewayStream) -> JsonObject:
         """Return the next message, and ask for one whenever etcd is silent; raise `StreamBrokenError`."""
@@ -227,8 +227,8 @@ class EtcdWatch:
         return KeyPut(entry)
 
 
-async def read_prefix(gateway: EtcdGateway, prefix: str) -> DcsSnapshot:
-    response = await gateway.call("/v3/kv/range", build_key_range(prefix))
+async def read_range(gateway: EtcdGateway, key_range: JsonObject) -> DcsSnapshot:
+    response = await gateway.call("/v3/kv/range", key_range)
     return DcsSnapshot(parse_entries(response.body), response.revision)
 
 
@@ -236,8 +236,10 @@ def encode(text: str | bytes) -> str:
     return b64encode(text.encode(errors="surrogateescape") if isinstance(text, str) else text).decode("ascii")
 
 
-def build_key_range(prefix: str) -> JsonObject:
-    """Return etcd's key range for a prefix. The empty prefix selects all keys."""
+def build_key_range(prefix: str, end: str | None = None) -> JsonObject:
+    """Return etcd's key range for a prefix, or for its keys before ``end``. The empty prefix selects all keys."""
+    if end is not None:
+        return {"key": encode(prefix), "range_end": encode(end)}
     raw = prefix.encode()
     if not raw:
         return {"key": encode(b"\0"), "range_end": encode(b"\0")}

@@ -140,11 +140,12 @@ class Dcs(Protocol):
         """End a lease now."""
         ...
 
-    def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+    def watch(self, prefix: str, end: str | None = None) -> AsyncIterator[WatchEvent]:
         """Yield all changes under a prefix in order, until `close`. Never raises `DcsUnavailableError`.
 
         The stream starts with a `WatchResync`, preceded by `WatchDisconnected` if the DCS is down. After an endpoint
         failure it resumes from the last revision, or sends another `WatchResync` if that is impossible.
+        ``end``, a key under the prefix, excludes itself and all keys that sort after it.
         """
         ...
 

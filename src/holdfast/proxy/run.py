@@ -288,7 +288,9 @@ class Proxy:
             endpoint.interrupted_commits = self._interrupted_commits
 
     def _is_recovering(self) -> bool:
-        """Return whether an interrupted session awaits its outcome or replay. Every event wakes all other proxies."""
+        """Return whether a session may be awaiting its outcome or replay, which the writing of events would delay."""
+        if self.settings.proxy.sidecar:  # those of the many other instances count too
+            return True
         return any(session.is_recovering for session in self._sessions.values())
 
     def _list_readers(self) -> set[tuple[str, str]]:
@@ -551,7 +553,9 @@ class Proxy:
             failure.cancel()
 
     async def _watch_dcs(self) -> None:
-        async for change in self.dcs.watch(DcsKeys(self.settings.cluster.name).prefix):
+        keys = DcsKeys(self.settings.cluster.name)
+        # Every sidecar reports on a failover. If each received all these events, their cost would grow quadratically.
+        async for change in self.dcs.watch(keys.prefix, keys.sidecar_events):
             if isinstance(change, WatchResync):
                 self.dcs_synced.set()
                 systemd.set_status("accepting connections")

@@ -322,6 +322,25 @@ async def test_event_log_keeps_append_order(harness: DcsHarness, keys: DcsKeys) 
     assert newest == Event(989.0, "n3", "test.event", 11, detail={"i": 11})
 
 
+async def test_events_of_sidecars_are_read_in_order_but_not_sent_to_proxies(
+    harness: DcsHarness, keys: DcsKeys, watching: Watching
+) -> None:
+    dcs = harness.connect()
+    sources = ["n1", f"{PROXY_SOURCE_PREFIX}app@10.0.0.1:6432"] * 2
+    events = tuple(Event(9.0 - epoch, source, "clients.held", epoch) for epoch, source in enumerate(sources))
+    for event in events[:2]:
+        await dcs.append_event(event)
+    watcher = watching(dcs.watch(keys.prefix, keys.sidecar_events))
+    await watcher.until_live()
+    for event in events[2:]:
+        await dcs.append_event(event)
+    await dcs.put(keys.write_probe, b"last")
+    await watcher.until(lambda w: keys.write_probe in w.now)
+    assert [Event.from_json(value) for key, value in watcher.now.items() if key != keys.write_probe] == [*events[::2]]
+    assert await dcs.read_events() == events
+    assert await dcs.read_events(3) == events[1:]
+
+
 async def test_concurrent_appends_overwrite_no_event(harness: DcsHarness) -> None:
     writers = [harness.connect() for _ in range(4)]
     events = [Event(5.0, "n1", "test.event", 1, timestamp=HlcTimestamp(5000, i)) for i in range(40)]

@@ -199,7 +199,7 @@ class SimulatedDcsServer:
 class SimulatedWatch:
     """A client's watch on a key prefix."""
 
-    def __init__(self, host: str, service: SimulatedDcsServer, prefix: str) -> None:
+    def __init__(self, host: str, service: SimulatedDcsServer, prefix: str, end: str | None) -> None:
         self.host = host
         self.channel = OrderedChannel(service.network, service.loop, DCS_HOST, host)
         self.is_open = False
@@ -208,7 +208,7 @@ class SimulatedWatch:
         self.link_generation = 0
         self.received: deque[WatchEvent] = deque()
         self.waiter: asyncio.Future[None] | None = None
-        self._generator = service.inner.watch(prefix)
+        self._generator = service.inner.watch(prefix, end)
         self._step: Any = None
         self._service = service
         self._seen_revision = -1
@@ -323,8 +323,8 @@ class SimulatedDcsClient:
     async def revoke_lease(self, lease: DcsLease) -> None:
         await self._call(lambda: run_sync(self._inner.revoke_lease(lease)))
 
-    async def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
-        watch = SimulatedWatch(self._host, self._service, prefix)
+    async def watch(self, prefix: str, end: str | None = None) -> AsyncIterator[WatchEvent]:
+        watch = SimulatedWatch(self._host, self._service, prefix, end)
         self._watches.append(watch)
         self._service.add_watch(watch)
         while True:

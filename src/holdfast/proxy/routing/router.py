@@ -183,7 +183,7 @@ class Routing(Versioned):
         try:
             if entry.key == self._keys.cluster_state:
                 # the read lease also reads this key, and may be ahead of the watch
-                if entry.revision >= self._revision:
+                if entry.revision > self._revision:
                     self._revision = entry.revision
                     self._apply_cluster_state(ClusterState.from_json(entry.value))
             elif entry.key == self._keys.policy:

@@ -140,7 +140,7 @@ class _ChurnRun:
         keys = DcsKeys(self._cluster.name)
         names = [entry.key for entry in (await self._cluster.dcs().list(keys.prefix)).entries]
         leases = [name for name in names if name.startswith(keys.proxy_epochs)]
-        named = [name for name in names if "10.77.2." in name and not name.startswith(keys.event_log_prefix)]
+        named = [name for name in names if "10.77.2." in name and not name.startswith(keys.event_logs)]
         return named + leases[len(self._cluster.proxies) :]
 
     async def _have_records_expired(self) -> bool:

@@ -88,7 +88,7 @@ class ResourceSampler:
             entries = (await self._cluster.dcs().list(keys.prefix)).entries
         except DcsUnavailableError:
             return False
-        others = [entry for entry in entries if not entry.key.startswith(keys.events)]
+        others = [entry for entry in entries if not entry.key.startswith(keys.event_logs)]
         self.samples[EVENTS].append(len(entries) - len(others))
         self.samples[STATE].append(sum(len(entry.key) + len(entry.value) for entry in others))
         return True
