@@ -5,6 +5,9 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import pytest
+
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.proxy.endpoint.catalog_versions import CatalogVersionClient
 from holdfast.proxy.routing.router import Routing
@@ -41,4 +44,19 @@ async def test_preparation_that_fails_during_a_promotion_does_not_exclude_the_ag
         answer = client.request(target, "app")
         assert answer is not None
         assert await answer == version
+    await client.close()
+
+
+async def test_agent_that_failed_in_an_earlier_epoch_is_awaited_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ProxyTimeouts, "catalog_version_retry_ms", 0)
+    routing = Routing("main")
+    routing.agents.token.tokens = Tokens("x")
+    client = CatalogVersionClient(routing)
+    version = CatalogVersion(checksum="1", has_stateful_code=False)
+    with mock.patch.object(routing.agents, "fetch", side_effect=[TimeoutError, version.model_dump_json()]):
+        for epoch, expected in ((1, UNKNOWN_CATALOG_VERSION), (3, version)):
+            target: Any = SimpleNamespace(is_remote=False, is_primary=True, epoch=epoch, api_url="http://n1")
+            answer = client.request(target, "app")
+            assert answer is not None
+            assert await answer == expected
     await client.close()

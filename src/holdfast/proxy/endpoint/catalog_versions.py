@@ -44,13 +44,14 @@ class _Source:
     answered_s: float = -math.inf
     is_failing: bool = False
 
-    def begin_wait(self, promotion_seen_s: float) -> Wait:
+    def begin_wait(self, promotion_seen_s: float, *, is_sidecar: bool) -> Wait:
         """Return the wait for an answer. On a busy host, a login alone could exceed the normal timeout every time."""
         timeout_s = ProxyTimeouts.catalog_version_timeout_ms / 1000
         if self.is_failing:  # no client waits
             return Wait(_LONGEST_WAIT_FACTOR**2 * timeout_s)
-        if time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s:  # the wait extends the outage
-            return Wait.fixed(timeout_s)
+        if time.monotonic() - promotion_seen_s < _LONGEST_WAIT_FACTOR * timeout_s:
+            # The wait extends the outage, but less than it would if many sidecars read the whole catalog instead.
+            return Wait.fixed(_LONGEST_WAIT_FACTOR * timeout_s if is_sidecar else timeout_s)
         if time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000:  # the agent must log in
             return Wait.fixed(_LONGEST_WAIT_FACTOR * timeout_s)
         return Wait(timeout_s, max_factor=_LONGEST_WAIT_FACTOR)
@@ -59,8 +60,9 @@ class _Source:
 class CatalogVersionClient:
     """The requests of one port. Each serves all checks that began before it was sent."""
 
-    def __init__(self, routing: Routing) -> None:
+    def __init__(self, routing: Routing, *, is_sidecar: bool = False) -> None:
         self._routing = routing
+        self._is_sidecar = is_sidecar
         self._sources: dict[tuple[str, str], _Source] = {}
         self._primary_epoch = 0
         self._promotion_seen_s = -math.inf
@@ -73,6 +75,9 @@ class CatalogVersionClient:
             if self._primary_epoch:
                 self._promotion_seen_s = time.monotonic()
             self._primary_epoch = target.epoch
+            # The failure of a former primary's agent would make each proxy read the whole catalog on its return.
+            for known in self._sources.values():
+                known.is_failing = False
         source = self._get_source(target, database)
         if time.monotonic() < source.retry_at_s:
             return None
@@ -136,7 +141,7 @@ class CatalogVersionClient:
 
     async def _fetch(self, source: _Source) -> CatalogVersion:
         try:
-            async with source.begin_wait(self._promotion_seen_s):
+            async with source.begin_wait(self._promotion_seen_s, is_sidecar=self._is_sidecar):
                 body = await self._routing.agents.fetch(source.url, _add_query(CATALOG_VERSION_PATH, source.database))
             version = CatalogVersion.model_validate_json(body)
         except REQUEST_ERRORS as error:

@@ -116,16 +116,12 @@ class CommitTracker(TokenSource):
     async def _run_lookups(self) -> None:
         """Send the pending lookups in batches, with backoff, until all are resolved."""
         delay_ms = ProxyTimeouts.min_reconnect_delay_ms
-        contacted = None
         while self._pending_lookups:
             version = self.routing.version
             target = self.routing.get_primary()
             results: tuple[TokenResult, ...] = ()
             if target is not None:
                 results = self._resolve_discarded(target) or await self._query_while_primary(target)
-            elif (candidate := self.routing.get_candidate()) is not None and candidate != contacted:
-                contacted = candidate
-                await self._connect_early(candidate)
             for result in results:
                 _, future = self._pending_lookups.get(result.token, (None, None))
                 if result.outcome is not TransactionOutcome.IN_PROGRESS and future is not None and not future.done():
@@ -151,16 +147,6 @@ class CommitTracker(TokenSource):
         """Query the agent of ``target``. Return no results if it ceases to be the primary first."""
         results = await self.routing.run_while(lambda: self.routing.get_primary() == target, self._post(target))
         return results or ()
-
-    async def _connect_early(self, candidate: ServerTarget) -> None:
-        """Open the connection for the lookups during a promotion, after which the agent is busy."""
-
-        async def request() -> None:
-            with contextlib.suppress(*REQUEST_ERRORS):
-                async with Wait.fixed(ProxyTimeouts.outcome_request_timeout_ms / 1000):
-                    await self.routing.agents.request(candidate.api_url, "/live")
-
-        await self.routing.run_while(lambda: self.routing.get_candidate() == candidate, request())
 
     async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
         queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))

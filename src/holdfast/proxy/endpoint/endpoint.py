@@ -36,7 +36,7 @@ from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, Se
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommitLog
 from holdfast.proxy.endpoint.login_verifier import LoginVerifier
 from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
-from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
+from holdfast.proxy.endpoint.preconnect import Preconnect, Preparation, drop_unused_connection
 from holdfast.proxy.endpoint.replay_tracker import ReplayTracker
 from holdfast.proxy.endpoint.role_versions import RoleVersions
 from holdfast.proxy.errors import (
@@ -169,7 +169,7 @@ class Endpoint:
         group = self.admission.group
         self._connect_slots = ConnectSlots(max(WORKER_CONNECTS_MIN, group.divide(CONCURRENT_CONNECTS_MAX)))
         self.commit_tracker = CommitTracker(self.routing)
-        self.catalog_versions = CatalogVersionClient(self.routing)
+        self.catalog_versions = CatalogVersionClient(self.routing, is_sidecar=bool(self.settings.proxy.sidecar))
         self.commit_verifier = CommitVerifier(self.routing)
         self.orphans = OrphanedStatements(self.record_lost_statement)
         # Clients of the read-only port accept stale data, so the read lease does not apply to it.
@@ -588,19 +588,22 @@ class Endpoint:
     def _create_preconnect(self) -> Preconnect:
         return Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
 
-    async def log_in_early(self, requester: ServerRequester) -> None:
+    async def log_in_early(self, requester: ServerRequester, prepare: Preparation) -> None:
         """Log in to each candidate until cancelled, for the next `acquire`. `discard_early_login` must follow.
 
         A pool would not count the connection, and further logins would exceed the limit of concurrent ones.
         """
-        if requester.pool is not None or len(self._early_logins) >= self._connect_slots.limit:
-            return
-        preconnect = self._early_logins[requester] = self._create_preconnect()
+        if requester.pool is None and len(self._early_logins) < self._connect_slots.limit:
+            self._early_logins[requester] = self._create_preconnect()
         database = requester.server_parameters.get("database") or requester.server_parameters["user"]
-        while requester in self._early_logins:
-            if (candidate := self.routing.get_candidate()) is not None:
-                preconnect.start(candidate, requester.server_parameters)
+        contacted = None
+        while True:
+            if (candidate := self.routing.get_candidate()) is not None and candidate != contacted:
+                contacted = candidate
+                if (preconnect := self._early_logins.get(requester)) is not None:
+                    preconnect.start(candidate, requester.server_parameters, prepare)
                 # The response to the replay waits for a catalog check, the first of which is slow for the agent.
+                # The request also leaves a connection for the lookup of the outcome.
                 self.catalog_versions.prepare(candidate, database)
             await self.routing.wait_changed()
 

@@ -1,12 +1,13 @@
 """Early login to the standby that is being promoted, on behalf of held sessions.
 
 Otherwise all held sessions would log in just as the new primary takes its first commits. The connection is not checked
-or used until the cluster state shows that the promotion is complete.
+or given to a session until the cluster state shows that the promotion is complete.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 import structlog
@@ -17,6 +18,9 @@ from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.routing.router import ServerTarget
 
 log = structlog.get_logger(__name__)
+
+Preparation = Callable[[ServerConnection], Awaitable[None]]
+"""Work on a new connection, which it leaves idle. It may raise `ServerUnavailableError`."""
 
 
 class Preconnect:
@@ -29,7 +33,9 @@ class Preconnect:
         self._target: ServerTarget | None = None
         self._task: asyncio.Task[ServerConnection] | None = None
 
-    def start(self, target: ServerTarget | None, parameters: dict[str, str]) -> None:
+    def start(
+        self, target: ServerTarget | None, parameters: dict[str, str], prepare: Preparation | None = None
+    ) -> None:
         """Start logging in to ``target`` and discard any connection to another server."""
         if target is not None and self._is_connecting_to(target):
             return
@@ -37,9 +43,20 @@ class Preconnect:
         if target is not None:
             self._target = target
             self._task = asyncio.create_task(
-                log_in(self._reactor, target, parameters, self._users, self._connect_timeout_ms),
-                name=f"preconnect-{target.node}",
+                self._connect(target, parameters, prepare), name=f"preconnect-{target.node}"
             )
+
+    async def _connect(
+        self, target: ServerTarget, parameters: dict[str, str], prepare: Preparation | None
+    ) -> ServerConnection:
+        server = await log_in(self._reactor, target, parameters, self._users, self._connect_timeout_ms)
+        try:
+            if prepare is not None:
+                await prepare(server)
+        except BaseException:
+            server.drop()
+            raise
+        return server
 
     async def take(self, target: ServerTarget) -> ServerConnection | None:
         """Return the unchecked connection to ``target``, or None if there is none or the login failed."""

@@ -18,6 +18,7 @@ from holdfast.proxy.errors import build_loss_error, build_loss_response, build_t
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import build_committed_response
 from holdfast.proxy.protocol.effects import Effect
+from holdfast.proxy.protocol.inspection import mark_own
 from holdfast.proxy.protocol.prerequisites import read_first_executed
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, ends_lost_transaction
@@ -156,7 +157,7 @@ class LossRecovery:
         assert interruption.loss.token is not None
         endpoint = self._links.endpoint
         timeout_ms = endpoint.settings.timeouts.hold_timeout_ms
-        early_login = asyncio.create_task(endpoint.log_in_early(self._links))  # a replay would wait for it
+        early_login = asyncio.create_task(endpoint.log_in_early(self._links, self._read_effects_early))
         try:
             outcome = await endpoint.commit_tracker.resolve_outcome(interruption.loss.token, timeout_ms)
         finally:
@@ -169,6 +170,21 @@ class LossRecovery:
         elif outcome is TransactionOutcome.ABORTED and interruption.is_abort_final:
             interruption.outcome = outcome
             interruption.facts |= Fact.NOT_COMMITTED
+
+    async def _read_effects_early(self, server: ServerConnection) -> None:
+        """Read the catalog for a replay while the candidate waits for its standbys and for the read leases.
+
+        Only after the end of its recovery does it have every definition that the lost transaction can have used.
+        """
+        endpoint = self._links.endpoint
+        plan = self._interruption.plan
+        while isinstance(plan, ReplayPlan) and endpoint.routing.get_candidate() is not None:
+            version = endpoint.routing.version
+            if await server.query(mark_own("SHOW in_hot_standby")) == [[b"off"]]:
+                await endpoint.replays.effects.rate(server, plan.code, self._interruption.lost_at_s)
+                return
+            if endpoint.routing.version == version:  # the candidate's node record changes with its role
+                await endpoint.routing.wait_changed()
 
     async def _await_primary(self) -> ServerConnection | None:
         """Return a connection to the primary of another epoch, if there is one.
