@@ -11,6 +11,7 @@ from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, fi
 
 REVIEWED: dict[str, str] = {
     "agent GET /hot": "An older standby that gets no list of blocks prewarms nothing.",
+    "key event_log_prefix": "It was the start of the key events, which is unchanged.",
     "NodeReport.cache": "It is optional in 0.3.0, and this version ignores it.",
     "QuarantinedQuery.logins": "If 0.3.0 ignores or erases it, the query is restricted for all, as in 0.3.0.",
     "Policy.prewarm_max_list_kib": "It has a default in 0.3.0, and this version ignores it.",

@@ -10,11 +10,12 @@ import pytest
 from psycopg import AsyncConnection
 
 from holdfast.core.config.timeouts import ProxyTimeouts
-from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.cluster_state import NodeState, Quorum
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint import effect_checker
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.replay_tracker import ReplayResult
+from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from tests.support.proxy.cluster import Pair, fetch, member, until
 
@@ -129,6 +130,46 @@ async def test_early_read_sees_a_trigger_that_the_candidate_had_not_replayed(
         with pytest.raises(psycopg.Error):
             await writing
         assert pair.proxy.endpoints[EndpointKind.WRITE].replays.results == {IneligibleReason.LOCK: 1}
+
+
+@pytest.mark.parametrize("interference", ["login", "new_target"])
+async def test_slow_early_read_neither_delays_other_logins_nor_ends_the_replay(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, interference: str
+) -> None:
+    endpoint = pair.proxy.endpoints[EndpointKind.WRITE]
+    endpoint._connect_slots.limit = 1
+    rate = endpoint.replays.effects.rate
+    has_begun = asyncio.Event()
+    may_end = asyncio.Event()
+
+    async def rate_slowly(*arguments: Any) -> Effect:
+        has_begun.set()
+        await may_end.wait()
+        return await rate(*arguments)
+
+    monkeypatch.setattr(endpoint.replays.effects, "rate", rate_slowly)
+    async with lose_write(pair, monkeypatch) as (_, writing, outcome):
+        pair.n2.query("select pg_promote()")
+        pair.proxy.routing.notify_changed()
+        await has_begun.wait()
+        if interference == "new_target":  # without a primary, the replay takes a slot and awaits the login in it
+            outcome.set_result(TransactionOutcome.ABORTED)
+            await until(lambda: not endpoint._early_logins)
+        await pair.cluster.serve(pair.n2, 2)
+        await until(lambda: pair.proxy.routing.get_primary() is not None)
+        try:
+            if interference == "login":
+                outcome.set_result(TransactionOutcome.ABORTED)
+                async with asyncio.timeout(20), await pair.cluster.connect() as other:
+                    assert await fetch(other, "select 1") == 1
+            else:
+                pair.cluster.agent_urls["n2"] = "http://127.0.0.1:2"
+                await pair.cluster.record(pair.n2, NodeState.PRIMARY, 2)
+                await until(lambda: "http://127.0.0.1:2" in pair.proxy.routing.list_agent_urls())
+        finally:
+            may_end.set()
+        await writing
+        assert endpoint.replays.results == {ReplayResult.REPLAYED: 1}
 
 
 async def test_new_epoch_closes_preconnection(pair: Pair) -> None:

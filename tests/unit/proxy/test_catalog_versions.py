@@ -60,3 +60,20 @@ async def test_agent_that_failed_in_an_earlier_epoch_is_awaited_again(monkeypatc
             assert answer is not None
             assert await answer == expected
     await client.close()
+
+
+async def test_new_epoch_makes_no_client_wait_for_the_probe_of_a_failing_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ProxyTimeouts, "catalog_version_retry_ms", 0)
+    routing = Routing("main")
+    routing.agents.token.tokens = Tokens("x")
+    client = CatalogVersionClient(routing)
+    standby: Any = SimpleNamespace(is_remote=False, is_primary=False, epoch=1, api_url="http://n3")
+    primary: Any = SimpleNamespace(is_remote=False, is_primary=True, epoch=2, api_url="http://n2")
+    with mock.patch.object(routing.agents, "fetch", side_effect=TimeoutError):
+        answer = client.request(standby, "app")
+        assert answer is not None
+        await answer
+        assert client.request(standby, "app") is None  # starts the probe
+        assert client.request(primary, "app") is not None
+        assert client.request(standby, "app") is None
+        await client.close()

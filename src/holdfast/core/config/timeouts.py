@@ -437,7 +437,10 @@ class ProxyTimeouts:
     catalog_check_interval_ms: ClassVar[int] = 500
     """Interval at which a busy database is checked for new objects that change session state."""
     catalog_version_timeout_ms: ClassVar[int] = 500
-    """Time for an agent to report a catalog's version, after which the waiting sessions read the catalog."""
+    """Time for an agent to report a catalog's version, after which the waiting sessions read the catalog.
+
+    It is up to four times as long while the agent must log in, and for a sidecar after a promotion.
+    """
     catalog_version_retry_ms: ClassVar[int] = 1000
     """Time after which an agent that has not reported a catalog's version is asked again."""
     catalog_release_timeout_ms: ClassVar[int] = 1000

@@ -77,7 +77,8 @@ class CatalogVersionClient:
             self._primary_epoch = target.epoch
             # The failure of a former primary's agent would make each proxy read the whole catalog on its return.
             for known in self._sources.values():
-                known.is_failing = False
+                if known.task is None:  # a request for which no client waits has a much longer timeout
+                    known.is_failing = False
         source = self._get_source(target, database)
         if time.monotonic() < source.retry_at_s:
             return None

@@ -80,7 +80,7 @@ def _read_reachable(graph: EffectGraph, code: CodeSummary, database: str) -> Ins
     while isinstance(keys := graph.rate(code), set):
         # Rows are analyzed as they arrive, so that large routines do not stall the proxy.
         reader = ObjectReader(keys, summarize)
-        error = yield from run_request(build_objects_query(keys), reader.receive)
+        error = yield from run_request(build_objects_query(keys), reader.receive, reader.restart)
         if error is not None:
             fix = "allow the application's roles to read pg_catalog, or name them in transaction_replay"
             log.warning("catalog.unreadable", database=database, reason=error.text, fix=fix)

@@ -622,6 +622,8 @@ class Endpoint:
     ) -> ServerConnection:
         """Open a connection. With a ``pool``, raise `_ConnectionReleasedError` if that has an idle one meanwhile."""
         await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
+        if (early_login := self._early_logins.get(requester)) is not None:
+            await early_login.wait(self.routing)  # a large catalog must not keep other logins from their slots
         async with self._get_connect_slots(requester.server_parameters):
             preconnect = self._early_logins.pop(requester, None) or self._create_preconnect()
             try:

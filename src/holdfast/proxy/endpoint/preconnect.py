@@ -15,7 +15,7 @@ import structlog
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError, log_in
 from holdfast.proxy.pool.users import UserRegistry
-from holdfast.proxy.routing.router import ServerTarget
+from holdfast.proxy.routing.router import Routing, ServerTarget
 
 log = structlog.get_logger(__name__)
 
@@ -58,18 +58,30 @@ class Preconnect:
             raise
         return server
 
+    async def wait(self, routing: Routing) -> None:
+        """Wait for the end of the login and its preparation, for as long as their server is the primary."""
+
+        def is_wanted() -> bool:
+            primary = routing.get_primary()
+            return primary is not None and self._is_connecting_to(primary)
+
+        if self._task is not None and not self._task.done():
+            await routing.run_while(is_wanted, asyncio.wait([self._task]))
+
     async def take(self, target: ServerTarget) -> ServerConnection | None:
         """Return the unchecked connection to ``target``, or None if there is none or the login failed."""
         task = self._task
         if task is None or not self._is_connecting_to(target):
             return None
+        self._task = self._target = None  # the next attempt can begin before a canceled one has ended
         try:
             server = await task
         except (ServerUnavailableError, ServerRefusedError) as error:
             log.debug("preconnect.failed", node=target.node, reason=str(error))
-            self._task = self._target = None
             return None
-        self._task = self._target = None
+        except asyncio.CancelledError:
+            task.add_done_callback(drop_unused_connection)
+            raise
         server.target = target
         return server if server.is_open else None
 

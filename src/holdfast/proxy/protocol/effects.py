@@ -198,13 +198,18 @@ def summarize_routine(source: bytes) -> CodeSummary:
 
 
 class ObjectReader:
-    """The summaries of objects, from the rows of `build_objects_query`. A row may be received twice."""
+    """The summaries of objects, from the rows of `build_objects_query`."""
 
     def __init__(self, keys: set[bytes], summarize: Callable[[bytes], CodeSummary | None]) -> None:
         """``summarize`` is `summarize_routine`, but may return None for a source that takes too long."""
         self._summarize = summarize
-        self._objects = {key: CodeSummary() for key in keys}
-        self._dropped = {key for key in keys if key.startswith((b"p", b"r"))}
+        self._keys = keys
+        self.restart()
+
+    def restart(self) -> None:
+        """Discard the rows of a canceled query. The next one may not complete them, if an object has been renamed."""
+        self._objects = {key: CodeSummary() for key in self._keys}
+        self._dropped = {key for key in self._keys if key.startswith((b"p", b"r"))}
 
     def receive(self, row: InspectionRow) -> None:
         key, kind, value = row
