@@ -10,13 +10,14 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import Event
 from holdfast.dcs import interface
+from holdfast.dcs.event_order import is_forged
 from holdfast.dcs.hlc import sort_causally
 from holdfast.dcs.interface import KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.system.tasks import cancel_and_wait
 
 
 async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
-    """Yield the existing events, then each batch of new ones, indefinitely. Unparsable entries are skipped."""
+    """Yield the existing events, then each batch of new ones, indefinitely. Invalid entries are skipped."""
     keys = DcsKeys(cluster.name)
     seen = set[str]()
     changes = cast("AsyncGenerator[WatchEvent]", cluster.dcs().watch(keys.prefix))
@@ -29,7 +30,7 @@ async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
                 records = (change.entry,)
             elif isinstance(change, KeyPut | KeyDeleted):
                 continue
-            events = _parse_events(entry for entry in records if entry.key not in seen)
+            events = _parse_events(keys, (entry for entry in records if entry.key not in seen))
             if isinstance(change, WatchResync):
                 seen.clear()
             seen.update(entry.key for entry in records)
@@ -56,9 +57,11 @@ async def wait_for_events(cluster: ClusterClient, *, max_interval_s: float) -> A
         await cancel_and_wait(watcher)
 
 
-def _parse_events(entries: Iterable[interface.DcsEntry]) -> list[Event]:
+def _parse_events(keys: DcsKeys, entries: Iterable[interface.DcsEntry]) -> list[Event]:
     events = []
     for entry in entries:
         with contextlib.suppress(StoredStateError):
-            events.append(Event.from_json(entry.value))
+            event = Event.from_json(entry.value)
+            if not is_forged(keys, entry.key, event):
+                events.append(event)
     return events
