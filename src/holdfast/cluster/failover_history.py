@@ -247,14 +247,17 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
         else None
     )
 
+    # A primary can also fail after it has begun a switchover.
+    is_switchover = requests[-1:] == ["switchover.started"] and opened.rule != "epoch.leader-failed"
+    if promotion is not None:
+        is_switchover = promotion.detail.get("fencing") == ""
+
     def offset(kind: str, source: str | None = None) -> int | None:
         matching = [e for e in events if e.kind == kind and source in (None, e.source) and e.time_ms >= opened.time_ms]
         return None if not matching else _compute_offset_ms(matching[0], began_at_ms)
 
     return FailoverHistory(
-        switchover=promotion.detail.get("fencing") == ""
-        if promotion is not None
-        else requests[-1:] == ["switchover.started"],
+        switchover=is_switchover,
         epoch=served.epoch if served is not None else max(e.epoch for e in events),
         old_primary=old_primary,
         new_primary=str(served.detail.get("leader") or served.source) if served is not None else None,

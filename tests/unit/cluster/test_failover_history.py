@@ -95,6 +95,7 @@ def test_replaced_epoch_belongs_to_same_failover() -> None:
 def test_switchover_begins_with_request() -> None:
     started = event(0, "n1", "switchover.started", 1, None, target="n2")
     rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
+    rest = [replace(e, rule="switchover.open-epoch") if e.kind == "epoch.opened" else e for e in rest]
     history = find_last_failover([CREATED, SERVING, started, *rest])
     assert history is not None
     assert (history.switchover, history.serving_ms) == (True, 690)

@@ -132,3 +132,12 @@ def test_primary_that_the_voters_reach_is_not_told_as_failed(status: ClusterStat
     voters = tuple(VoterStatus(name, "healthy", "", None, False, ()) for name in ("n1", "n3"))
     story = tell(replace(status, unreachable_hosts=("n2",), voters=voters, votes_needed=2), (), LOST)
     assert ("from this machine" in story.response, story.data_loss) == (True, "")
+
+
+def test_crash_during_a_switchover_is_told_as_a_failover(status: ClusterStatus) -> None:
+    *before, opened, serving = fail_over("dead")
+    started = event(58, "n1", "switchover.started", 1, target="n2")
+    events = [*before[:2], started, *before[2:], replace(opened, rule="epoch.leader-failed"), serving]
+    story = tell_story(status, (), find_change(status, events, 100_000), events, ((), ()))
+    assert story is not None
+    assert story.response.startswith("promoted n2")
