@@ -25,6 +25,7 @@
       ansible.builtin.import_tasks: tasks/restore-step.yml
       vars:
         _step: confirm
+        _step_options: "{{ _restore }}"
 
     - name: Delete the files
       ansible.builtin.import_tasks: tasks/restore-step.yml

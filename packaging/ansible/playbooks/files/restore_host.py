@@ -48,10 +48,12 @@ ETCD = Path("/var/lib/holdfast-etcd")
 _KEPT_PREFIXES = ("former-", "undone-")
 _STOPPED_PHASES = ("stopping", "aside", "returning", "returned")
 _FINAL_PHASES = ("restored", "undone", "confirmed")
-_REQUEST_KEYS = ("id", "hosts", "target", "cluster_id", "node", "primary", "tablespaces")
+_REQUEST_KEYS = ("id", "hosts", "target", "cluster_id", "node", "tablespaces")
 _TIMEOUT_S = 120
 _MANUAL = 'follow "Rebuilding a lost cluster" in `holdfast manual admin/restore`'
+_CONCURRENT_RUN = "another playbook has begun a restore or an undo, so no file was deleted: wait for it"
 _STEPS: dict[str, Callable[[Json], object]] = {}
+_locks: list[int] = []
 
 
 class RestoreError(Exception):
@@ -85,7 +87,7 @@ def run(*command: str, user: str | None = None) -> str:
     if user is not None:
         account = pwd.getpwnam(user)
         identity = (f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--init-groups")
-        command = ("setpriv", *identity, "--pdeathsig=TERM", *command)  # it must not outlive the lock
+        command = ("setpriv", *identity, "--pdeathsig=TERM", *command)
         environment["HOME"] = account.pw_dir
     done = subprocess.run(
         command,
@@ -95,11 +97,18 @@ def run(*command: str, user: str | None = None) -> str:
         cwd="/",
         env=environment,
         start_new_session=True,
+        pass_fds=_locks,  # if this program is killed, the next step waits until the command has cleaned up
         check=False,
     )
     if done.returncode != 0:
         raise RestoreError((done.stderr or done.stdout).strip().removeprefix("Error: "))
     return done.stdout
+
+
+def take_lock() -> None:
+    """Wait for install.sh, which takes the same lock, and for the steps of other runs."""
+    _locks.append(os.open(RECORDS, os.O_RDONLY | os.O_DIRECTORY))
+    fcntl.flock(_locks[-1], fcntl.LOCK_EX)
 
 
 def list_services() -> list[str]:
@@ -242,6 +251,8 @@ def format_time(time_ms: int) -> str:
 def read(_: Json) -> Json:
     found: Json = {"last": read_last(), "is_node": "agent" in list_services(), "cluster_id": "", "tablespaces": {}}
     found["voters"] = []
+    found["has_region"] = False
+    found["missing"] = list_missing(found["last"])
     found["next_id"] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     if found["is_node"]:
         with as_postgres():
@@ -251,7 +262,23 @@ def read(_: Json) -> Json:
                 found["cluster_id"] = state["cluster_id"]
                 membership = state.get("membership") or {}
                 found["voters"] = [*membership.get("data_nodes", ()), *membership.get("witnesses", ())]
+                found["has_region"] = bool(membership.get("region"))
     return found
+
+
+def list_missing(record: Json) -> list[str]:
+    """Return the files that the restore has set aside, and that are no longer there."""
+    moves = record["moves"] if record["phase"] in ("aside", "starting", "restored") else []
+    if not moves:  # the host may have no user postgres
+        return []
+    with as_postgres():
+        return [kept for _, kept in moves if not os.path.lexists(kept)]
+
+
+def find_primary(status: Json) -> str:
+    """Return the primary if its agent reports a running server. etcd names it even if all nodes are down."""
+    working = [node["name"] for node in status.get("nodes", ()) if node["agent_alive"] and node["role"] == "primary"]
+    return str(status["primary"]) if status.get("primary") in working and not status["primary_lost"] else ""
 
 
 def list_newest_records(hosts: Json) -> list[Json]:
@@ -278,6 +305,7 @@ def has_started(record: Json) -> bool:
 def check_restore(options: Json) -> Json:
     hosts = options["hosts"]
     records = list_newest_records(hosts)
+    primary = find_primary(options["status"])
     is_repeated = any(record["phase"] == "starting" and record["target"] == options["target"] for record in records)
     if is_repeated or not all(map(has_started, records)):
         if any(record["is_undoing"] for record in records):
@@ -290,10 +318,15 @@ def check_restore(options: Json) -> Json:
         require_hosts(records[0]["hosts"], hosts)
         if len(records) < len(hosts) and any(record["phase"] != "stopping" for record in records):
             raise RestoreError(f"a host has lost its record of the unfinished restore: {_MANUAL}")
-        return records[0] | {"is_new": False, "primary": options["primary"] or records[0]["primary"]}
+        return records[0] | {"is_new": False, "primary": primary}
+    if options["status"].get("region") or any(host["has_region"] for host in hosts.values()):
+        raise RestoreError(
+            "the cluster has another region, which could then be writable too: run `holdfast region remove` in the "
+            f"primary region first, or {_MANUAL}"
+        )
     require_hosts([name for host in hosts.values() for name in host["voters"]], hosts)
     nodes = {name: host for name, host in hosts.items() if host["is_node"]}
-    node = options["primary"] if options["primary"] in nodes else next(iter(nodes))
+    node = primary if primary in nodes else next(iter(nodes))
     cluster_ids = {host["cluster_id"] for host in nodes.values()} - {""}
     if len(cluster_ids) > 1:
         raise RestoreError(f"the nodes belong to different clusters: {_MANUAL}")
@@ -304,7 +337,7 @@ def check_restore(options: Json) -> Json:
         "target": options["target"],
         "cluster_id": min(cluster_ids, default=""),
         "node": node,
-        "primary": options["primary"] or "",
+        "primary": primary,
         "tablespaces": {oid: path for host in nodes.values() for oid, path in host["tablespaces"].items()},
     }
 
@@ -325,7 +358,13 @@ def check_undo(options: Json) -> Json:
             f"cluster from its backups with holdfast_cluster_id={records[0]['cluster_id']}"
         )
     require_hosts([name for host in hosts.values() for name in host["voters"]], hosts)
-    return records[0] | {"primary": options["primary"] or "", "is_partial": is_partial}
+    for name, host in hosts.items():
+        if host["missing"] and host["last"] in records:
+            raise RestoreError(
+                f"cannot undo the restore, because {host['missing'][0]} is missing on {name}: mount its volume, or "
+                f"restore the former cluster from its backups with holdfast_cluster_id={records[0]['cluster_id']}"
+            )
+    return records[0] | {"primary": find_primary(options["status"]), "is_partial": is_partial}
 
 
 @step
@@ -333,9 +372,9 @@ def check_confirmation(options: Json) -> Json:
     records = list_newest_records(options["hosts"])
     if any(record["phase"] not in _FINAL_PHASES or record["is_stopped"] for record in records):
         raise RestoreError("a restore or its undo is unfinished: run that playbook again")
-    if not options["primary"]:
+    if not find_primary(options["status"]):
         raise RestoreError("no primary is serving, so the former files are kept: see `holdfast status`")
-    return {}
+    return {"last": options["hosts"][options["name"]]["last"]}
 
 
 # The checks while the cluster serves
@@ -443,6 +482,16 @@ def stop_services(*names: str) -> None:
 @step
 def stop_proxy(_: Json) -> None:
     stop_services("proxy", "vip")
+
+
+@step
+def archive_rest(_: Json) -> None:
+    """Archive the commits since `archive`, if the restore has no target that ends before them."""
+    record = read_last()
+    has_target = any(not option.startswith("--cluster-id") for option in record.get("target", ()))
+    if record["phase"] == "stopping" and not (record["is_undoing"] or has_target or record.get("is_archived")):
+        archive(record)
+        store(record, is_archived=True)  # another run could not repeat it without the standbys
 
 
 @step
@@ -561,19 +610,25 @@ def finish(_: Json) -> list[str]:
         lines = [f"The restore that began at {record['id']} is complete.", *record.get("report", ())]
         lines.append(f"The playbook undo_restore returns to the files in the directories former-{record['id']}.")
     lines.append("The playbook confirm_restore deletes them.")
+    if earlier := [other["id"] for other in read_journal() if other["id"] != record["id"]]:
+        lines.append(f"It also deletes the files that were set aside at {', '.join(earlier)}.")
     if record["tablespaces"]:
         lines.append("Until then, a former primary cannot be rewound after a failover, and is cloned instead.")
     return lines
 
 
 @step
-def confirm(_: Json) -> None:
+def confirm(decision: Json) -> None:
+    if read_last() != decision["last"]:
+        raise RestoreError(_CONCURRENT_RUN)
     for record in read_journal():
         store(record, phase="confirmed")
 
 
 @step
 def delete(_: Json) -> None:
+    if any(record["phase"] != "confirmed" for record in read_journal()):
+        raise RestoreError(_CONCURRENT_RUN)
     for record in read_journal():
         places = {Path(kept).parent for _, kept in (*record.get("moves", ()), *record.get("discards", ()))}
         for place in places:
@@ -586,8 +641,7 @@ def main() -> int:
     name, options = sys.argv[1:]
     try:
         list_services()
-        # install.sh takes the same lock, and a step of a run that was killed may still have it.
-        fcntl.flock(os.open(RECORDS, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX)
+        take_lock()
         print(json.dumps(_STEPS[name](json.loads(base64.b64decode(options)))))
     except (RestoreError, OSError) as error:
         print(f"Error: {error}", file=sys.stderr)

@@ -35,8 +35,8 @@
     _step_options:
       hosts: "{{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, '_found'))) }}"
       name: "{{ inventory_hostname }}"
-      primary: "{{ (_present.stdout or '{}') | from_json | dict2items | selectattr('key', 'eq', 'primary')
-                   | map(attribute='value') | first | default('') }}"
+      status: "{{ (_present.stdout or '{}') | from_json | dict2items
+                  | selectattr('key', 'in', ['nodes', 'primary', 'primary_lost', 'region']) | items2dict }}"
       target: "{{ _target | default([]) }}"
 
 - name: Keep the decision

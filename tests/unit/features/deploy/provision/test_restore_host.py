@@ -1,10 +1,13 @@
 """The host's part of the restore playbooks, below a temporary directory. The extended tier runs the playbooks."""
 
+import fcntl
 import importlib.util
 import itertools
 import json
 import os
 import re
+import shutil
+import signal
 import subprocess
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -15,12 +18,14 @@ import pytest
 import yaml
 
 from holdfast.agent.persistent_state import STATE_FILE, PersistentState
-from holdfast.core.model.cluster_state import Membership
+from holdfast.core.model.cluster_state import Membership, Region
 from tests.support.project_files import ROOT
 from tests.support.provision.cluster_file import read_tree
 
 PLAYBOOKS = ROOT / "packaging/ansible/playbooks"
 TARGET = ["--to-name=mark"]
+PRIMARY = {"name": "n1", "role": "primary", "agent_alive": True}
+SERVING = {"primary": "n1", "primary_lost": None, "nodes": [PRIMARY], "region": None}
 
 
 def list_changes(name: str) -> list[str]:
@@ -49,12 +54,15 @@ class Node:
         self.root = base / "root"
         self.steps_left = -1
         self.restores = 0
+        self.status: dict[str, Any] = SERVING
+        self.commands: list[str] = []
         paths = {"VOLUME": "volume", "DATA": "volume/data", "STATE": "volume/state", "ETCD": "etcd", "CONFIG": "etc"}
         for name, path in paths.items():
             setattr(self.program, name, self.root / path)
         self.program.RECORDS = base
         self.program.JOURNAL = base / "restores.json"
         self.program.as_postgres = nullcontext
+        self.run_command = self.program.run
         self.program.run = self._run
         self.program.request_etcd = lambda path, build_body: self._write("etcd/member/db", "without keys")
         self._fill("original")
@@ -82,6 +90,7 @@ class Node:
 
     def _run(self, *command: str, user: str | None = None) -> str:
         self._count_step()
+        self.commands.append(" ".join(command))
         is_in_place = (self.root / "volume/data").exists()
         assert not is_in_place or (self.root / "volume/state/promise.json").exists()
         if command[0] == "cp":
@@ -94,9 +103,12 @@ class Node:
         self._write("volume/state/bootstrap", "")
         return json.dumps({"target": "mark", "cluster_id": "new", "recovered_until_ms": None, "notes": []})
 
+    def decide(self, operation: str, target: list[str] = TARGET) -> Any:
+        options = {"hosts": {"n1": self.program.read({})}, "name": "n1", "status": self.status, "target": target}
+        return getattr(self.program, f"check_{operation}")(options)
+
     def play(self, operation: str, playbook: str, target: list[str] = TARGET) -> None:
-        hosts = {"n1": self.program.read({})}
-        decision = getattr(self.program, f"check_{operation}")({"hosts": hosts, "primary": "n1", "target": target})
+        decision = self.decide(operation, target)
         for name in list_changes(playbook):
             getattr(self.program, name)(decision)
         (self.root / "volume/state/bootstrap").unlink(missing_ok=True)
@@ -201,7 +213,7 @@ def test_undo_is_refused_if_a_host_has_no_former_files(tmp_path: Path, monkeypat
     old, new = (Node(tmp_path / name, monkeypatch) for name in ("old", "new"))
     old.restore()
     with pytest.raises(old.program.RestoreError, match="added, removed or reinstalled"):
-        old.program.check_undo({"hosts": {"n1": old.program.read({}), "n2": new.program.read({})}, "primary": "n1"})
+        old.program.check_undo({"hosts": {"n1": old.program.read({}), "n2": new.program.read({})}, "status": SERVING})
 
 
 def test_location_with_another_server_or_without_space_is_refused(
@@ -234,3 +246,82 @@ def test_restored_cluster_that_never_became_ready_accepts_another_target(
     node.program.store(node.program.read_last(), phase="starting")
     node.play("restore", "restore.yml", ["--to-name=other"])
     assert node.restores == 2
+
+
+def test_command_that_outlives_its_step_keeps_the_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.program.take_lock()
+    pid = int(node.run_command("sh", "-c", "sleep 600 >/dev/null 2>&1 & echo $!"))
+    os.close(node.program._locks.pop())
+    other = os.open(tmp_path, os.O_RDONLY)
+    try:
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.close(other)
+
+
+@pytest.mark.parametrize("is_serving", [True, False])
+def test_cluster_with_another_region_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_serving: bool
+) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.status = SERVING | {"region": {"role": "primary"}} if is_serving else {}
+    region = None if is_serving else Region(0, 1, "dr", "other", ())
+    state = PersistentState("main", "id", 1, None, membership=Membership((1, 1), ("n1",), (), region))
+    (node.root / "volume/state" / STATE_FILE).write_bytes(state.to_json())
+    with pytest.raises(node.program.RestoreError, match="another region"):
+        node.restore()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"nodes": [PRIMARY | {"agent_alive": False}]},
+        {"nodes": [PRIMARY | {"role": "stopped"}]},
+        {"primary_lost": "hung"},
+    ],
+)
+def test_name_of_a_primary_does_not_show_that_it_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
+) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.restore()
+    node.status = SERVING | change
+    with pytest.raises(node.program.RestoreError, match="no primary is serving"):
+        node.confirm()
+    assert node.decide("restore")["primary"] == ""
+
+
+@pytest.mark.parametrize("steps_before", [0, 1])
+def test_confirmation_deletes_nothing_of_a_restore_that_overlaps_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps_before: int
+) -> None:
+    node = Node(tmp_path, monkeypatch)
+    original = node.read()
+    decision = node.decide("confirmation")
+    steps = [getattr(node.program, name) for name in list_changes("confirm_restore.yml")]
+    for step in steps[:steps_before]:
+        step(decision)
+    node.restore()
+    with pytest.raises(node.program.RestoreError, match="no file was deleted"):
+        steps[steps_before](decision)
+    node.undo()
+    assert node.read() == original
+
+
+def test_undo_stops_nothing_if_a_former_file_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.restore()
+    shutil.rmtree(next((node.root / "fast").glob("former-*")))
+    with pytest.raises(node.program.RestoreError, match="PG_15_1 is missing on n1"):
+        node.undo()
+    assert not node.program.read_last()["is_undoing"]
+
+
+def test_restore_to_the_end_archives_after_the_last_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.play("restore", "restore.yml", [])
+    first_words = [command.split()[:4] for command in node.commands[:3]]
+    assert [words[-1] for words in first_words] == ["holdfast-proxy", "before-restore", "holdfast-agent"]
