@@ -247,8 +247,10 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
         else None
     )
 
-    # A primary can also fail after it has begun a switchover.
-    is_switchover = requests[-1:] == ["switchover.started"] and opened.rule != "epoch.leader-failed"
+    # A primary can fail after it has begun a switchover. The voters can also take its clean shutdown for a failure.
+    stops = [e for e in events if e.kind == "postgres.stopped" and e.source == old_primary]
+    is_clean = any(not e.detail.get("immediate") and (served is None or e.time_ms <= served.time_ms) for e in stops)
+    is_switchover = requests[-1:] == ["switchover.started"] and (is_clean or opened.rule != "epoch.leader-failed")
     if promotion is not None:
         is_switchover = promotion.detail.get("fencing") == ""
 

@@ -218,6 +218,16 @@ def _check_unreachable(case: DetectionInput) -> str | None:
     return f"no answer on any path for {case.evidence.now_ms - at_ms + case.timeouts.unreachable_timeout_ms} ms"
 
 
+def _check_server_refused(case: DetectionInput) -> str | None:
+    """Match an unreachable primary whose host is known to be running. Only the reported cause differs."""
+    s = case.evidence
+    if _check_unreachable(case) is None or not _was_refused_last(s.sql.refused_ms, s.sql.responded_ms):
+        return None
+    if s.now_ms - (s.sql.refused_ms or 0) >= case.timeouts.unreachable_timeout_ms:
+        return None
+    return "its host refuses connections to PostgreSQL, and its agent does not answer"
+
+
 def _check_not_primary(case: DetectionInput) -> str | None:
     """Match if the server answers but cannot commit, and its agent is silent or has not noticed."""
     s = case.evidence
@@ -452,6 +462,9 @@ PEER_RULES: tuple[DetectionRule, ...] = (
     DetectionRule("health.switchover", _K.UNKNOWN, "the primary was stopped for a switchover", _check_switchover),
     DetectionRule("health.process-gone", _K.DEAD, "the agent reports that PostgreSQL is down", _check_process_gone),
     DetectionRule("health.refused", _K.DEAD, "both PostgreSQL and the agent refuse connections", _check_refused),
+    DetectionRule(
+        "health.server-refused", _K.UNREACHABLE, "PostgreSQL is down and its agent is silent", _check_server_refused
+    ),
     DetectionRule("health.unreachable", _K.UNREACHABLE, "no response on any path", _check_unreachable),
     DetectionRule("health.not-primary", _K.HUNG, "the server answers, but not as a primary", _check_not_primary),
     DetectionRule("health.starting", _K.HEALTHY, "the candidate is starting or in recovery", _check_starting),

@@ -1,5 +1,7 @@
 """Event logs of clusters that failed over."""
 
+from dataclasses import replace
+
 from pydantic import JsonValue
 
 from holdfast.core.model.event import Event
@@ -47,3 +49,9 @@ CREATED = event(-100_000, "n1", "cluster.created", 1, "bootstrap.cluster-state",
 SERVING = event(
     -90_000, "n1", "epoch.serving", 1, "barrier.commit", leader="n1", quorum="ANY 1 (n2_00000002, n3_00000003)"
 )
+
+
+def switchover(at: int, old: str, new: str, epoch: int) -> list[Event]:
+    """Return the events that follow ``switchover.started``, with the times of `failover`."""
+    events = [e for e in failover(at, old, new, epoch) if e.kind != "health_status.changed"]
+    return [replace(e, rule="switchover.open-epoch") if e.kind == "epoch.opened" else e for e in events]

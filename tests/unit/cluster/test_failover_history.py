@@ -7,7 +7,7 @@ from pydantic import JsonValue
 
 from holdfast.cluster.failover_history import find_failovers, find_last_failover, format_event_with_kind
 from holdfast.core.model.event import Event, HlcTimestamp
-from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
+from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event, switchover
 
 
 def test_no_history_without_leader_change() -> None:
@@ -94,8 +94,7 @@ def test_replaced_epoch_belongs_to_same_failover() -> None:
 
 def test_switchover_begins_with_request() -> None:
     started = event(0, "n1", "switchover.started", 1, None, target="n2")
-    rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
-    rest = [replace(e, rule="switchover.open-epoch") if e.kind == "epoch.opened" else e for e in rest]
+    rest = switchover(500, "n1", "n2", 2)
     history = find_last_failover([CREATED, SERVING, started, *rest])
     assert history is not None
     assert (history.switchover, history.serving_ms) == (True, 690)
@@ -118,7 +117,7 @@ def test_operator_requests_are_listed_with_requester() -> None:
     changes: dict[str, JsonValue] = {"durability": "degrading", "nodes": {"n2": {"priority": 10}}}
     events = [
         event(10, "n1", "switchover.started", 1, None, target="n2", **requester),
-        *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
+        *switchover(500, "n1", "n2", 2),
         event(9000, "n2", "policy.changed", 2, None, changes=changes, **requester),
         event(9100, "n2", "ramp.requested", 2, None, action="hold"),
     ]

@@ -418,3 +418,10 @@ def test_primary_whose_heartbeat_fails_is_not_healthy_and_gets_no_vote() -> None
     assert (own.state, own.requires_failover) == (HealthState.UNKNOWN, False)
     assert "wraparound" in own.reason
     assert assess_state(leading(health)) is HealthState.UNKNOWN
+
+
+@pytest.mark.parametrize(("refused_ago_ms", "rule"), [(100, "health.server-refused"), (1500, "health.unreachable")])
+def test_recent_refusal_shows_that_the_host_of_a_silent_agent_runs(refused_ago_ms: int, rule: str) -> None:
+    sql = SqlProbeState(responded_ms=NOW_MS - 2000, refused_ms=NOW_MS - refused_ago_ms)
+    status = assess(PeerState(responded_ms=NOW_MS - 2000), sql)
+    assert (status.state, status.rule) == (HealthState.UNREACHABLE, rule)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from holdfast.cluster.failover_history import FailoverHistory
+from holdfast.cluster.failover_history import FailoverHistory, format_event
 from holdfast.core.config.policy import Durability, Policy, ThrottlingMode
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
@@ -24,6 +24,8 @@ INDEX_RECENT_MS = RECENT_MS + 3_600_000
 LASTING_OVERLOAD_MS = 60_000
 """Shortest overload that is a cause. The end of a single slow commit is recorded up to 30 s late."""
 _MAX_EVIDENCE = 6
+_CRASH_AFTER_KILL_MS = 10_000
+"""Time within which the exit of a server is attributed to the kill of one of its processes."""
 _SYMPTOM_DELAY_MS = 5000
 """Grace period: a diagnostic snapshot can take seconds and may be recorded after the failover has ended."""
 
@@ -72,6 +74,12 @@ _CAUSES_BY_RULE = {
         "PostgreSQL and the agent were down while the host responded: a reboot, or killed processes",
         "`last -x` and `journalctl -b -1` on {old}",
         "host-loss",
+    ),
+    "health.server-refused": _CauseTemplate(
+        "dead",
+        "PostgreSQL was down and its agent did not respond, while the host was reachable",
+        "the logs of the server and of the agent on {old}, and `journalctl -k` for killed processes",
+        "agent-freeze-crash",
     ),
     "health.other-directory": _CauseTemplate(
         "dead", "the data directory was replaced", "recent changes to disks or directories on {old}", "lost-disk"
@@ -126,7 +134,7 @@ def find_causes(
 ) -> tuple[Finding, ...]:
     """Return the failure that the voters observed, followed by the conditions that can explain it.
 
-    The cause of a game day is known, so it is the only one. A switchover has none, unless the primary failed in it.
+    The cause of a game day is known, so it is the only one. A switchover has none.
     """
     if history.game_day:
         return (_GAME_DAY_CAUSE,)
@@ -138,11 +146,12 @@ def find_causes(
         hint = f"See `holdfast incident events` in region {history.former_region}."
         return (Finding("region_promoted", Severity.NOTICE, cause, "\n".join(evidence), hint),)
     votes = _select_votes(history, incident_events)
-    if not votes or (history.switchover and _was_shut_down_cleanly(history, incident_events)):
+    if not votes or history.switchover:
         return ()
     failure = _describe_failure(votes)
     until_ms = history.began_at_ms + (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
     events = [e for e in (*earlier_events, *incident_events) if e.time_ms <= until_ms]
+    failure = _find_killed_walsenders(votes[0], events) or failure
     symptoms = list(_collect_symptoms(history, events))
     codes = _ARCHIVER_SYMPTOMS if failure.code == "disk_full" else _MEMORY_SYMPTOMS
     causes = [failure, *_merge_symptoms([f for f in symptoms if f.is_serious], codes)]
@@ -152,13 +161,6 @@ def find_causes(
         if overload is not None:
             causes += [overload, *_merge_symptoms(symptoms, _LOAD_SYMPTOMS)]
     return tuple(causes)
-
-
-def _was_shut_down_cleanly(history: FailoverHistory, incident_events: Sequence[Event]) -> bool:
-    """Return whether the old primary's agent stopped it in good order, which other voters can take for a failure."""
-    serving_at_ms = history.began_at_ms + (history.serving_ms or RECENT_MS)
-    stops = (e for e in incident_events if e.kind == "postgres.stopped" and e.source == history.old_primary)
-    return any(e.time_ms <= serving_at_ms and not e.detail.get("immediate") for e in stops)
 
 
 def _select_votes(history: FailoverHistory, incident_events: Sequence[Event]) -> list[Event]:
@@ -183,6 +185,19 @@ def _describe_failure(votes: Sequence[Event]) -> Finding:
     evidence = "\n".join(f"{e.source}: {e.detail.get('evidence')}" for e in votes)
     hint = f"Check {template.hint.format(old=node)}."
     return Finding(template.code, Severity.ALARM, template.description, evidence, hint, node)
+
+
+def _find_killed_walsenders(vote: Event, events: Sequence[Event]) -> Finding | None:
+    """Return the failure if the server has exited, according to ``vote``, because its agent killed a WAL sender."""
+    node = str(vote.detail.get("about"))
+    kills = [e for e in events if e.kind == "walsender.killed" and e.source == node and e.epoch == vote.epoch]
+    kills = [e for e in kills if 0 <= vote.time_ms - e.time_ms <= _CRASH_AFTER_KILL_MS]
+    if vote.rule != "health.process-gone" or not kills:
+        return None
+    message = "WAL senders hung while commits were waiting for them, so the agent killed them, which ends PostgreSQL"
+    evidence = "\n".join(f"{node}: {format_event(event)}" for event in kills)
+    hint = f"Check whether these processes on {node} were stopped by a signal, or waited for the disk."
+    return Finding("hung", Severity.ALARM, message, evidence, hint, node)
 
 
 def _find_lasting_overload(vote: Event, events: Sequence[Event]) -> Finding | None:

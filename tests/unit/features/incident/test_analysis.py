@@ -19,7 +19,7 @@ from holdfast.features.incident.slo_impact import ServiceObjectives
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast_lab.drill.catalogue import CATALOGUE
 from holdfast_lab.drill.results.incident_reports import compare_causes
-from tests.support.ha.event_histories import CREATED, SERVING, event, failover
+from tests.support.ha.event_histories import CREATED, SERVING, event, failover, switchover
 
 
 def held(at: int, proxy: str, epoch: int, **values: int) -> Event:
@@ -220,7 +220,7 @@ def test_summary_fits_one_screen(
 
 def test_switchover_has_no_causes_and_no_recommendations() -> None:
     started = event(0, "n1", "switchover.started", 1, None, target="n2")
-    rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
+    rest = switchover(500, "n1", "n2", 2)
     incident = build_incident([*BEFORE, started, *rest])
     assert incident.causes == ()
     assert incident.recommendations == ()
@@ -298,7 +298,7 @@ def test_event_text_uses_the_singular_for_one() -> None:
 SWITCHOVER = [
     *BEFORE,
     event(0, "n1", "switchover.started", 1, None, target="n2"),
-    *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
+    *switchover(500, "n1", "n2", 2),
 ]
 
 
@@ -331,3 +331,11 @@ def test_error_in_a_crash_is_not_counted_for_the_switchover_before_it(
 def test_later_error_is_counted_for_no_incident() -> None:
     assert build_incident([*SWITCHOVER, held(6000, "proxy-a", 2, rolled_back=1)]).impact is None
     assert build_incident([*PLAIN, held(600_000, "proxy-a", 2, refused=1)]).impact is None
+
+
+@pytest.mark.parametrize(("killed_at", "code"), [(-900, "hung"), (-60_000, "dead")])
+def test_exit_after_the_kill_of_a_walsender_is_no_crash(killed_at: int, code: str) -> None:
+    killed = event(killed_at, "n1", "walsender.killed", 1, None, node="n2")
+    vote = event(0, "n1", "health_status.changed", 1, "health.process-gone", about="n1", state="dead")
+    incident = build_incident([*BEFORE, killed, vote, *failover(0, "n1", "n2", 2)[2:]])
+    assert [cause.code for cause in incident.causes] == [code]

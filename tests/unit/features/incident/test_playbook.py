@@ -20,7 +20,7 @@ from holdfast.features.incident.playbook import (
     StepStatus,
     VerificationEvidence,
 )
-from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
+from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, switchover
 from tests.support.project_files import ROOT
 
 BEFORE = [CREATED, SERVING]
@@ -176,7 +176,7 @@ def test_missing_proxy_reports_time_out() -> None:
 
 def test_switchover_skips_capture() -> None:
     started = event(0, "n1", "switchover.started", 1, None, target="n2")
-    rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
+    rest = switchover(500, "n1", "n2", 2)
     result = steps([started, *rest])
     assert (result["O"].skip_reason, result["V"].state) == (SkipReason.PLANNED, StepState.DONE)
 
