@@ -65,8 +65,8 @@ class _CauseTemplate(NamedTuple):
 _CAUSES_BY_RULE = {
     "health.process-gone": _CauseTemplate(
         "dead",
-        "PostgreSQL exited: it crashed, or was stopped by the OOM killer or an operator",
-        "the end of the server log on {old}, and `journalctl -k` for killed processes",
+        "PostgreSQL exited: it crashed, or was killed or stopped",
+        "the end of the server log on {old}, `journalctl -k` for the OOM killer, and the agent's log for lease.ended",
         "primary-crash",
     ),
     "health.refused": _CauseTemplate(
