@@ -171,6 +171,11 @@ def move(moves: list[list[str]]) -> None:
             if not os.path.lexists(target):
                 target.parent.mkdir(0o700, exist_ok=True)
                 source.rename(target)
+            elif os.path.lexists(source):
+                raise RestoreError(
+                    f"could not move {source}, because {target} exists: stop whatever has created the newer one, "
+                    "move that away, and run the playbook again"
+                )
             sync_directory(source.parent)
             sync_directory(target.parent)
 
@@ -252,6 +257,7 @@ def read(_: Json) -> Json:
     found: Json = {"last": read_last(), "is_node": "agent" in list_services(), "cluster_id": "", "tablespaces": {}}
     found["voters"] = []
     found["has_region"] = False
+    found["is_running"] = found["is_node"] and find_postmaster() is not None
     found["missing"] = list_missing(found["last"])
     found["next_id"] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     if found["is_node"]:
@@ -301,11 +307,26 @@ def has_started(record: Json) -> bool:
     return record["phase"] not in _STOPPED_PHASES and not record["is_stopped"]
 
 
+def is_to_end(target: list[str]) -> bool:
+    return all(option.startswith("--cluster-id") for option in target)
+
+
+def require_archiving(options: Json) -> None:
+    """Refuse a restore to the end while a server runs whose last commits cannot be archived."""
+    running = [name for name, host in options["hosts"].items() if host["is_running"]]
+    if running and is_to_end(options["target"]) and not find_primary(options["status"]):
+        raise RestoreError(
+            f"PostgreSQL runs on {', '.join(running)}, but `holdfast status` shows no primary, so the latest WAL "
+            "cannot be archived: repair that or, to restore without it, stop holdfast-agent on every node"
+        )
+
+
 @step
 def check_restore(options: Json) -> Json:
     hosts = options["hosts"]
     records = list_newest_records(hosts)
     primary = find_primary(options["status"])
+    has_standby = any(node["streaming"] for node in options["status"].get("nodes", ()))
     is_repeated = any(record["phase"] == "starting" and record["target"] == options["target"] for record in records)
     if is_repeated or not all(map(has_started, records)):
         if any(record["is_undoing"] for record in records):
@@ -318,13 +339,16 @@ def check_restore(options: Json) -> Json:
         require_hosts(records[0]["hosts"], hosts)
         if len(records) < len(hosts) and any(record["phase"] != "stopping" for record in records):
             raise RestoreError(f"a host has lost its record of the unfinished restore: {_MANUAL}")
-        return records[0] | {"is_new": False, "primary": primary}
+        if all(record["phase"] == "stopping" and not record.get("is_archived") for record in records):
+            require_archiving(options)
+        return records[0] | {"is_new": False, "primary": primary, "has_standby": has_standby}
     if options["status"].get("region") or any(host["has_region"] for host in hosts.values()):
         raise RestoreError(
             "the cluster has another region, which could then be writable too: run `holdfast region remove` in the "
             f"primary region first, or {_MANUAL}"
         )
     require_hosts([name for host in hosts.values() for name in host["voters"]], hosts)
+    require_archiving(options)
     nodes = {name: host for name, host in hosts.items() if host["is_node"]}
     node = primary if primary in nodes else next(iter(nodes))
     cluster_ids = {host["cluster_id"] for host in nodes.values()} - {""}
@@ -338,6 +362,7 @@ def check_restore(options: Json) -> Json:
         "cluster_id": min(cluster_ids, default=""),
         "node": node,
         "primary": primary,
+        "has_standby": has_standby,
         "tablespaces": {oid: path for host in nodes.values() for oid, path in host["tablespaces"].items()},
     }
 
@@ -466,8 +491,11 @@ def begin_restore(record: Json) -> None:
 @step
 def begin_undo(request: Json) -> None:
     record = read_last()
-    if record["id"] == request["id"]:
-        store(record, is_undoing=True, is_partial=request["is_partial"])
+    if record["id"] != request["id"] and request["is_partial"]:
+        return  # the restore has not reached this host
+    if record["id"] != request["id"] or record["phase"] == "confirmed":
+        raise RestoreError("cannot undo the restore, because another playbook has confirmed it or begun a new one")
+    store(record, is_undoing=True, is_partial=request["is_partial"])
 
 
 def stop_services(*names: str) -> None:
@@ -485,13 +513,19 @@ def stop_proxy(_: Json) -> None:
 
 
 @step
-def archive_rest(_: Json) -> None:
+def archive_rest(decision: Json) -> None:
     """Archive the commits since `archive`, if the restore has no target that ends before them."""
     record = read_last()
-    has_target = any(not option.startswith("--cluster-id") for option in record.get("target", ()))
-    if record["phase"] == "stopping" and not (record["is_undoing"] or has_target or record.get("is_archived")):
-        archive(record)
-        store(record, is_archived=True)  # another run could not repeat it without the standbys
+    if record["phase"] != "stopping" or record["is_undoing"] or not is_to_end(record["target"]):
+        return
+    try:
+        archive(record)  # again in each run, because clients may have returned
+    except RestoreError as error:
+        if record.get("is_archived") and not decision["has_standby"]:
+            return  # an earlier run has stopped the standbys, which both a commit and the archiving need
+        hint = "The proxies are stopped. The playbook holdfast.cluster.undo_restore starts them again"
+        raise RestoreError(f"{error}\n{hint}") from error
+    store(record, is_archived=True)
 
 
 @step
@@ -526,7 +560,8 @@ def set_aside(_: Json) -> None:
     if "moves" not in record:
         store(record, moves=plan_moves(record, "former-") if has_files() else [])
     if record["moves"]:
-        move(record["moves"])
+        # An interrupted run may have begun the copy for etcd.
+        move([pair for pair in record["moves"] if Path(pair[0]).parent != ETCD or not os.path.lexists(pair[1])])
     for original, kept in record["moves"]:
         if Path(original).parent == ETCD:
             run("cp", "--archive", "--no-target-directory", kept, original, user="postgres")
@@ -565,6 +600,8 @@ def restore(_: Json) -> None:
         with as_postgres(), suppress(OSError):
             others.rmdir()
         lines = [f"The cluster was restored to {report['target']}, and has the new ID {report['cluster_id']}."]
+        if record["cluster_id"]:
+            lines.append(f"The backups of the former cluster need holdfast_cluster_id={record['cluster_id']}.")
         if report["recovered_until_ms"] is not None:
             lines.append(f"It has the commits up to {format_time(report['recovered_until_ms'])}.")
         store(record, report=lines + report["notes"])

@@ -8,6 +8,7 @@
   ansible.builtin.include_tasks: restore-step.yml
   vars:
     _step: archive_rest
+    _step_options: "{{ _restore }}"
   when: inventory_hostname == _restore.primary
 
 # Otherwise, the primary would switch over.

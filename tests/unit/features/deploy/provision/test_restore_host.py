@@ -24,7 +24,7 @@ from tests.support.provision.cluster_file import read_tree
 
 PLAYBOOKS = ROOT / "packaging/ansible/playbooks"
 TARGET = ["--to-name=mark"]
-PRIMARY = {"name": "n1", "role": "primary", "agent_alive": True}
+PRIMARY = {"name": "n1", "role": "primary", "agent_alive": True, "streaming": False}
 SERVING = {"primary": "n1", "primary_lost": None, "nodes": [PRIMARY], "region": None}
 
 
@@ -325,3 +325,61 @@ def test_restore_to_the_end_archives_after_the_last_client(tmp_path: Path, monke
     node.play("restore", "restore.yml", [])
     first_words = [command.split()[:4] for command in node.commands[:3]]
     assert [words[-1] for words in first_words] == ["holdfast-proxy", "before-restore", "holdfast-agent"]
+
+
+def test_undo_is_refused_if_a_directory_has_reappeared_in_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for steps in itertools.count():
+        node = Node(tmp_path / str(steps), monkeypatch)
+        original = node.read()
+        node.restore()
+        assert node.is_interrupted(node.undo, steps)
+        if node.phase == "returning":
+            break
+    (node.root / "volume/data.holdfast").mkdir()
+    with pytest.raises(node.program.RestoreError, match="could not move"):
+        node.undo()
+    (node.root / "volume/data.holdfast").rmdir()
+    node.undo()
+    assert node.read() == original
+
+
+def test_undo_is_refused_after_a_concurrent_confirmation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.restore()
+    undo = node.decide("undo")
+    node.program.confirm(node.decide("confirmation"))
+    with pytest.raises(node.program.RestoreError, match="confirmed"):
+        node.program.begin_undo(undo)
+    node.program.delete({})
+    with pytest.raises(node.program.RestoreError, match="confirmed"):
+        node.program.begin_undo(undo)
+
+
+def test_restore_to_the_end_is_refused_while_a_server_runs_unnoticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path, monkeypatch)
+    node.status = {}
+    assert node.decide("restore", [])["is_new"]
+    node.program.find_postmaster = lambda: 1
+    with pytest.raises(node.program.RestoreError, match="cannot be archived"):
+        node.decide("restore", [])
+
+
+@pytest.mark.parametrize("has_standby", [True, False])
+def test_continued_restore_to_the_end_must_archive_again_while_commits_are_possible(
+    has_standby: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_: object) -> None:
+        raise node.program.RestoreError("timeout")
+
+    node = Node(tmp_path, monkeypatch)
+    decision = node.decide("restore", [])
+    node.program.begin_restore(decision)
+    node.program.archive_rest(decision)
+    node.status = SERVING | {"nodes": [PRIMARY, PRIMARY | {"name": "n2", "role": "standby", "streaming": has_standby}]}
+    node.program.archive = fail
+    with pytest.raises(node.program.RestoreError) if has_standby else nullcontext():
+        node.play("restore", "restore.yml", [])
