@@ -5,13 +5,14 @@ from dataclasses import replace
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
 from holdfast.api.proxy_status import query_proxies
-from holdfast.cluster.components import survey_components
+from holdfast.cluster.components import find_unreachable_hosts, survey_components
 from holdfast.cluster.failover_history import FailoverHistory, find_last_failover
 from holdfast.cluster.status import load_status_parts
 from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS, Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.proxy_hosts import read_proxy_hosts
+from holdfast.ha.causes import group_findings
 from holdfast.ha.components import describe_components
 from holdfast.ha.failover_forecast import (
     ClusterForecast,
@@ -62,6 +63,9 @@ async def forecast_failover(
     survey = await survey_components(cluster, reports, answers, proxy_hosts, serving=cluster_state.leader is not None)
     tolerance = assess_tolerance(snapshot, survey.components)
     essential = {node for host in tolerance.hosts if host.problems for node in host.nodes}
+    unreachable_hosts = await find_unreachable_hosts(cluster.topology, reports, survey)
+    findings = list(describe_components(survey.components))
+    faults = group_findings(findings, survey.components, unreachable_hosts, upstream=cluster_state.upstream_node)
     forecast = build_forecast(snapshot)
     forecast = replace(
         forecast,
@@ -70,7 +74,7 @@ async def forecast_failover(
             for loss in forecast.on_standby_loss
         ),
         untolerated=tolerance.untolerated,
-        component_faults=tuple(f"{f.subject}: {f.message}" for f in describe_components(survey.components)),
+        component_faults=tuple(f"{fault.subject}: {fault.message}" for fault in faults),
     )
     unknown = [name for name in list_unknown_nodes(reports) if name != forecast.primary]
     loss = forecast.on_primary_loss

@@ -61,8 +61,9 @@ async def _diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport
 
 
 def group_by_cause(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:
-    unused_upstream = None if any(node.streaming for node in status.nodes) else status.primary
-    return group_findings(findings, status.components, status.unreachable_hosts, unused_upstream, status.primary)
+    upstream = status.primary or status.relay
+    unused_upstream = None if any(node.streaming and node.name != upstream for node in status.nodes) else upstream
+    return group_findings(findings, status.components, status.unreachable_hosts, unused_upstream, upstream)
 
 
 def explain_degradation(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:

@@ -1,10 +1,18 @@
 """Comparison of the components that a cluster should have with those that work."""
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from holdfast.core.model.components import Component, ComponentKind, ProxyHost, identify_host, parse_hostname
+from holdfast.core.model.components import (
+    BLOCKED_VRRP_PATH,
+    Component,
+    ComponentKind,
+    ProxyHost,
+    identify_host,
+    parse_hostname,
+)
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.proxy_status import VirtualAddressStatus
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
@@ -18,6 +26,7 @@ TARGET_KINDS: Mapping[str, ComponentKind] = {
     RehearsalKind.DCS: ComponentKind.DCS,
     RehearsalKind.DCS_PEER: ComponentKind.DCS,
 }
+_BLOCKED_VRRP_PATH = re.compile(r"(\S+)".join(map(re.escape, BLOCKED_VRRP_PATH.split("{}"))))
 _HINTS = {
     ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` and `systemctl start holdfast-etcd` on {host}, or read the "
     "log of your own etcd. If the data of a member that `holdfast init` has set up is damaged, stop that service, and "
@@ -138,11 +147,15 @@ def _list_services_of_address(topology: ClusterTopology, proxies: Sequence[Proxy
     is_complete = all(p.virtual_address for p in proxies if p.record.virtual_write_address)
     for host, state in states.items():
         problem = state["problem"]
+        blocked_path = _BLOCKED_VRRP_PATH.fullmatch(problem or "")
+        shared_by = blocked_path.groups() if blocked_path else ()
         if problem is None and is_complete and not holders:
             problem = "No host holds the address."
+            shared_by = tuple(states)
         elif problem is None and host in holders and len(holders) > 1:
             problem = f"Several hosts hold the address: {', '.join(holders)}. VRRP (IP protocol 112) may be blocked."
-        yield Component(ComponentKind.VIP, host, host, problem)
+            shared_by = tuple(holders)
+        yield Component(ComponentKind.VIP, host, host, problem, shared_by=shared_by)
 
 
 def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
@@ -183,4 +196,5 @@ def _describe_missing(component: Component, problem: str) -> Finding:
     host = component.host or component.name
     code = HealthCondition.PROXY_UNAVAILABLE.value if is_proxy else "component_missing"
     message = f"host {host} has no working {component.kind}"
-    return Finding(code, Severity.ALARM, message, problem, _HINTS[component.kind].format(host=host))
+    hint = _HINTS[component.kind].format(host=host)
+    return Finding(code, Severity.ALARM, message, problem, hint, objects=component.shared_by)

@@ -49,10 +49,10 @@ class HealthCondition(StrEnum):
     CHECK_FAILED = "check_failed"
     SERVER_FAILING = "server_failing"
 
-    def describe(self, detail: str = "") -> Finding:
+    def describe(self, detail: str = "", objects: tuple[str, ...] = ()) -> Finding:
         """Return the alarm for this condition."""
         message, hint = _TEXTS[self]
-        return Finding(self.value, Severity.ALARM, message, detail, hint)
+        return Finding(self.value, Severity.ALARM, message, detail, hint, objects=objects)
 
 
 _C = HealthCondition
@@ -160,7 +160,8 @@ STALE_DATA = frozenset(
 
 
 def describe_unreachable_peers(names: Collection[str]) -> Finding:
-    return _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(sorted(names))}.")
+    voters = tuple(sorted(names))
+    return _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(voters)}.", voters)
 
 
 def find_finding(report: NodeReport, conditions: Collection[str]) -> Finding | None:
@@ -257,7 +258,8 @@ class HealthChecks:
             yield _C.STANDBY_AHEAD.describe(f"Ahead: {', '.join(o.standbys_ahead)}.")
         for name, space in (("data", health.data_space), ("WAL", health.wal_space)):
             if space is not None and space.free_bytes < self._thresholds.disk_full_bytes:
-                yield _C.DISK_FULL.describe(f"The {name} file system has {space.free_bytes:,} bytes free.")
+                detail = f"The {name} file system has {space.free_bytes:,} bytes free."
+                yield _C.DISK_FULL.describe(detail, (name.lower(),))
                 break
         if (health.storage_probe_pending_ms or 0) >= health.slowdown * self._timeouts.health_stall_timeout_ms:
             yield _C.STORAGE_STALLED.describe()

@@ -5,11 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.model.components import Component, ComponentKind
+from holdfast.core.model.components import BLOCKED_VRRP_PATH, Component, ComponentKind
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.causes import group_findings
-from holdfast.ha.components import describe_components
+from holdfast.ha.components import ProxyFacts, describe_components, list_components
 from holdfast.ha.health_checks import describe_unreachable_peers
 
 SILENT = "It does not respond."
@@ -25,6 +26,17 @@ def failure(kind: RehearsalKind, target: str, error: str = "timed out") -> Rehea
 
 def lacks(reporter: str, *names: str) -> Finding:
     return replace(describe_unreachable_peers(names), subject=reporter)
+
+
+def list_vip_services(**problems: str) -> Sequence[Component]:
+    proxies = [
+        ProxyFacts(
+            ProxyRecord.build(host, host, 6432, 6433, None),
+            virtual_address={"is_holder": host == "n1", "problem": problems.get(host)},
+        )
+        for host in ("n1", "n2", "n3")
+    ]
+    return list_components(ClusterTopology("main", ("n1", "n2", "n3")), {}, proxies, ())
 
 
 def group(components: Sequence[Component], *others: Finding, lost: Sequence[str] = ()) -> list[Finding]:
@@ -125,8 +137,8 @@ def test_standby_that_cannot_connect_to_the_primary_has_one_alarm() -> None:
     components = [agent("n1"), agent("n2", failure(RehearsalKind.SERVER, "n1")), agent("n3")]
     effects = [Finding(code, Severity.ALARM, "", subject="n2") for code in ("not_streaming", "server_failing")]
     findings = [*describe_components(components), *effects]
-    assert summarize(group_findings(findings, components, (), primary="n1")) == [("rehearsal_failed", "n2", 2)]
-    assert len(group_findings(findings, components, (), primary="n3")) == 3
+    assert summarize(group_findings(findings, components, (), upstream="n1")) == [("rehearsal_failed", "n2", 2)]
+    assert len(group_findings(findings, components, (), upstream="n3")) == 3
 
 
 def test_etcd_member_without_a_leader_is_a_consequence_of_its_blocked_peer_port() -> None:
@@ -154,8 +166,33 @@ def test_reason_for_a_full_disk_takes_over_its_effects_and_its_severity() -> Non
 
 
 def test_path_that_blocks_vrrp_in_both_directions_is_one_alarm() -> None:
-    ends = [("n1", "from a do not reach b"), ("n2", "from b do not reach a")]
-    assert len(group([Component(ComponentKind.VIP, host, host, problem) for host, problem in ends])) == 1
+    assert len(group(list_vip_services(n1=BLOCKED_VRRP_PATH.format(1, 2), n2=BLOCKED_VRRP_PATH.format(2, 1)))) == 1
+
+
+def test_same_fault_of_the_virtual_address_service_on_two_hosts_is_two_alarms() -> None:
+    stopped = "holdfast-vip.service is not running"
+    assert summarize(group(list_vip_services(n2=stopped, n3=stopped))) == [
+        ("component_missing", "n2", 0),
+        ("component_missing", "n3", 0),
+    ]
+
+
+def test_different_errors_of_logins_at_one_server_are_two_alarms() -> None:
+    rejected = failure(RehearsalKind.SERVER, "n1", 'FATAL: no pg_hba.conf entry for host "10.0.0.2"')
+    components = [agent("n1"), agent("n2", rejected), agent("n3", failure(RehearsalKind.SERVER, "n1"))]
+    assert set(group(components)) == set(describe_components(components))
+
+
+def test_two_blocked_paths_of_a_host_that_most_others_reach_are_two_alarms() -> None:
+    blocked = failure(RehearsalKind.AGENT, "n1")
+    components = [agent("n1"), agent("n2", blocked), agent("n3", blocked), agent("n4"), agent("n5")]
+    assert set(group(components)) == set(describe_components(components))
+
+
+@pytest.mark.parametrize(("volume", "count"), [("wal", 1), ("data", 2)])
+def test_shortage_explains_only_its_own_full_volume(volume: str, count: int) -> None:
+    full = Finding("disk_full", Severity.ALARM, "", subject="n1", objects=("wal",))
+    assert len(group([], full, Finding("inodes", Severity.ERROR, "", subject="n1", objects=(volume,)))) == count
 
 
 def test_primary_from_whose_password_file_all_standbys_differ_is_the_subject() -> None:
@@ -170,3 +207,39 @@ def test_primary_from_whose_password_file_all_standbys_differ_is_the_subject() -
 def test_unusable_certificate_explains_the_tls_errors_of_its_hosts_etcd_member(problem: str, count: int) -> None:
     invalid = failure(RehearsalKind.START, "", "tls.cert_file cannot be used")
     assert len(group([agent("n1", invalid), Component(ComponentKind.DCS, "n1", "n1", problem)])) == count
+
+
+def test_ports_that_are_closed_on_two_hosts_do_not_blame_the_third() -> None:
+    n2, n3 = failure(RehearsalKind.SERVER, "n2"), failure(RehearsalKind.SERVER, "n3")
+    findings = group([agent("n1", n2, n3), agent("n2", n3), agent("n3", n2)])
+    assert [finding.subject for finding in findings] == ["n2", "n3"]
+
+
+def test_standbys_that_lack_the_same_library_keep_their_alarms() -> None:
+    lacking = failure(RehearsalKind.AGREEMENT, "n1", 'the standby lacks the file "$libdir/postgis-3"')
+    findings = group([agent("n1"), agent("n2", lacking), agent("n3", lacking)])
+    assert [finding.subject for finding in findings] == ["n2", "n3"]
+
+
+def test_refusal_of_an_encrypted_login_is_no_fault_of_tls() -> None:
+    rejected = failure(RehearsalKind.SERVER, "n1", 'no pg_hba.conf entry for host "10.0.0.2", SSL encryption')
+    assert len(group([agent("n1"), agent("n2", rejected, failure(RehearsalKind.START, "", "tls.key_file"))])) == 2
+
+
+def test_voter_that_no_member_of_an_external_etcd_accepts_is_one_alarm() -> None:
+    members = [Component(ComponentKind.DCS, name, f"{name}.example") for name in ("e1", "e2", "e3")]
+    refusals = [failure(RehearsalKind.DCS, member.name, "authentication failed") for member in members]
+    assert summarize(group([agent("n1"), agent("n2", *refusals), *members])) == [("rehearsal_failed", "n2", 2)]
+
+
+def test_node_that_no_proxy_reaches_is_one_alarm() -> None:
+    blocked = (failure(RehearsalKind.SERVER, "n2"),)
+    proxies = [Component(ComponentKind.PROXY, f"{host}:6432", host, None, blocked) for host in ("p1", "p2", "p3")]
+    assert summarize(group([agent("n1"), agent("n2"), *proxies])) == [("rehearsal_failed", "n2", 2)]
+
+
+def test_wrong_password_files_of_the_primary_and_of_a_standby_are_two_alarms() -> None:
+    n1, n2, n3 = (failure(RehearsalKind.SERVER, name, "password authentication failed") for name in ("n1", "n2", "n3"))
+    components = [agent("n1", n2, n3), agent("n2"), agent("n3", n1, n2)]
+    findings = group_findings(list(describe_components(components)), components, (), upstream="n1")
+    assert [finding.subject for finding in findings] == ["n1", "n3"]

@@ -3,10 +3,14 @@
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_address
+from typing import Final
 
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ClusterTopology
+
+BLOCKED_VRRP_PATH: Final = "VRRP packets (IP protocol 112) from {} do not reach {}"
+"""The form in which the service of the virtual address reports the sender and the receiver of a blocked path."""
 
 
 class ComponentKind(StrEnum):
@@ -31,6 +35,8 @@ class Component:
     failures: tuple[RehearsalFailure, ...] = ()
     may_be_slow: bool = False
     """True if the ``problem`` is a delay of a process that may be working. It counts as missing even so."""
+    shared_by: tuple[str, ...] = ()
+    """The hosts or addresses between which the ``problem`` lies. Empty if it is the component's own."""
 
     @property
     def subject(self) -> str:

@@ -84,6 +84,8 @@ class Finding:
     """Statements of the remedy. They run in ``database`` (any, if None) on ``sql_node`` (the primary, if None)."""
     sql_node: str | None = None
     commands: tuple[str, ...] = ()
+    objects: tuple[str, ...] = ()
+    """The voters, volumes or addresses concerned, where findings are grouped by them."""
     consequences: tuple[str, ...] = ()
     """The findings that this one explains, and that are not listed on their own."""
 

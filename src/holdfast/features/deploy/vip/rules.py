@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Interface
 
+from holdfast.core.model.components import BLOCKED_VRRP_PATH
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.features.deploy.timeouts import VipTimeouts
 
@@ -227,7 +228,7 @@ def find_blocked_path(own: IPv4Address, heard: Mapping[IPv4Address, Collection[I
     if not paths:
         return None
     sender, receiver = min(paths)
-    return f"VRRP packets (IP protocol 112) from {sender} do not reach {receiver}"
+    return BLOCKED_VRRP_PATH.format(sender, receiver)
 
 
 @dataclass(frozen=True, slots=True)

@@ -195,7 +195,7 @@ def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *,
         state += f" and will be full in about {f'{amount:.0f} s' if amount < 120 else f'{amount / 60:.0f} min'}"
     cause, text, hint = _find_cause(volume, space)
     severity = Severity.ERROR if volume.reserves < REJECTING else Severity.WARNING
-    return Finding(cause, severity, f"{state}: {text}", hint=hint, subject=node)
+    return Finding(cause, severity, f"{state}: {text}", hint=hint, subject=node, objects=(volume.name,))
 
 
 def _find_cause(volume: VolumeState, space: SpaceUsage | None) -> tuple[str, str, str]:
