@@ -121,6 +121,7 @@ class _Evidence:
         self._unused_upstream = unused_upstream
         self._upstream = upstream
         self._hosts = {component.subject: component.host for component in components}
+        self._etcd_problems = {(c.subject, c.problem) for c in components if c.kind is ComponentKind.DCS}
         self._working = defaultdict[ComponentKind, set[str]](set)
         for component in components:
             if not component.problem:
@@ -180,10 +181,11 @@ class _Evidence:
                 yield self.name_fault(cause)
         if finding.code in _STREAMING_CODES and ("not_streaming", subject) in self._reported:
             yield from self._list_failures(RehearsalKind.SERVER, subject, self._upstream)
-        if finding.code == "component_missing" and _NO_ETCD_LEADER in finding.detail:
+        is_etcd = (subject, finding.detail) in self._etcd_problems
+        if is_etcd and _NO_ETCD_LEADER in finding.detail:
             peers = (attempt for attempt in self._attempts.values() if attempt.failure.kind == RehearsalKind.DCS_PEER)
             yield from (self._blame(attempt) for attempt in peers if host in (attempt.source, attempt.target))
-        if finding.code == "component_missing" and re.search(_TLS, finding.detail):  # etcd uses the same files
+        if is_etcd and re.search(_TLS, finding.detail):  # etcd uses the same files
             yield _at(_TLS, host)
         if finding.code == "peer_unreachable":
             reasons = [list(self._explain_silence(subject, voter)) for voter in finding.objects]

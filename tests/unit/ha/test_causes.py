@@ -243,3 +243,8 @@ def test_wrong_password_files_of_the_primary_and_of_a_standby_are_two_alarms() -
     components = [agent("n1", n2, n3), agent("n2"), agent("n3", n1, n2)]
     findings = group_findings(list(describe_components(components)), components, (), upstream="n1")
     assert [finding.subject for finding in findings] == ["n1", "n3"]
+
+
+def test_unusable_certificate_does_not_explain_the_tls_errors_of_the_virtual_address_service() -> None:
+    service = Component(ComponentKind.VIP, "n1", "n1", "[SSL: CERTIFICATE_VERIFY_FAILED]")
+    assert len(group([agent("n1", failure(RehearsalKind.START, "", "tls.cert_file cannot be used")), service])) == 2
