@@ -13,6 +13,7 @@ def install(node: NodeAssembly) -> None:
     report = partial(agent.findings.replace, "logical slots")
     slots = SlotService(agent, node.instance, client, lambda: agent.observation, report, node.restart_standby)
     node.services.append(slots.run)
+    node.metrics.append(slots.render_metrics)
     node.routes += build_routes(slots)
     node.hooks.list_slots_not_ready = slots.list_not_ready
     node.hooks.count_ready_slots = slots.count_ready

@@ -66,6 +66,10 @@ class PrimarySlots:
     def slots(self) -> list[Slot]:
         return [consumer.slot for consumer in self._consumers.values()]
 
+    def measure_unconfirmed_ms(self) -> dict[str, int]:
+        """Return for each slot the time since a sample last showed a new position."""
+        return {name: monotonic_ms() - consumer.confirmed_ms for name, consumer in self._consumers.items()}
+
     def _require_observation(self) -> Observation:
         o = self._observe()
         if o is None or not self._agent.serves_writes() or self._agent.epoch != self.epoch:

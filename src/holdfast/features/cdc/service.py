@@ -9,6 +9,7 @@ from typing import Protocol
 import structlog
 from aiohttp import web
 
+from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -18,6 +19,7 @@ from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.region import REGION_SLOT_NODE, RemoteRegion
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.features.cdc import routes, rules
+from holdfast.features.cdc.metrics import SLOT_METRICS
 from holdfast.features.cdc.primary import PrimarySlots
 from holdfast.features.cdc.queries import SlotStore, count_ready, read_unrecorded
 from holdfast.features.cdc.standby import StandbySlots
@@ -87,6 +89,10 @@ class SlotService:
         if self._primary is None or self._primary.epoch != self._agent.epoch:
             self._primary = PrimarySlots(self._agent, self._instance, self._observe, self._inherited)
         return self._primary
+
+    def render_metrics(self) -> bytes:
+        unconfirmed_ms = self.require_primary().measure_unconfirmed_ms() if self._agent.serves_writes() else {}
+        return render_metrics(SLOT_METRICS, unconfirmed_ms)
 
     async def run(self) -> None:
         try:
