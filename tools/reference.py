@@ -35,6 +35,7 @@ from holdfast.core.config.validation import Section
 from holdfast.core.model.api_version import API_PREFIX
 from holdfast.core.model.secret import Secret
 from holdfast.features.backup.metrics import BACKUP_METRICS
+from holdfast.features.cdc.metrics import SLOT_METRICS
 from holdfast.features.deploy.apply import types as declared_types
 from holdfast.features.monitoring.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.features.monitoring.export.rendering import ExportOptions, render_shared_files
@@ -56,6 +57,7 @@ ENVIRONMENT = {
     "HOLDFAST_ETCD": "Path of `etcd`. Default: the installed or downloaded program.",
     "HOLDFAST_PATRONI": "Path of `patroni` for the drill `adopt-patroni`. Default: a temporary installation.",
     "HOLDFAST_PGJDBC_JAR": "File of the JDBC driver for the drill `transaction-replay`. Default: that of Debian.",
+    "HOLDFAST_MAVEN_REPOSITORY": "URL of a mirror of Maven Central, for the drills that use Kafka.",
     "HOLDFAST_COMMAND": "Name of the command in messages; set by `./holdfast`.",
     "HOLDFAST_CONFIG": "Configuration file of the cluster commands, unless `--config` or `--dir` is given.",
     "HOLDFAST_WEBHOOK_URL": "Default of `--webhook-url` for `holdfast cluster monitoring export`.",
@@ -384,7 +386,7 @@ def render_metrics_page() -> str:
         ("First response of agents", RESPONSE_METRICS),
         ("Findings", FINDING_METRICS),
         ("Fault tolerance", TOLERANCE_METRICS),
-        ("The primary's agent", BACKUP_METRICS),
+        ("The primary's agent", (*BACKUP_METRICS, *SLOT_METRICS)),
         ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
     )
     for title, metrics in tables:

@@ -1,0 +1,1 @@
+"""Apache Kafka, Kafka Connect and Debezium on loopback, for drills and tests."""

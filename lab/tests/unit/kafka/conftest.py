@@ -1,0 +1,3 @@
+from tests.support.sandbox.fixtures import place
+
+__all__ = ["place"]
