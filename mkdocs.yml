@@ -92,6 +92,7 @@ nav:
           - admin/major-upgrade.md
       - Replicate:
           - admin/cdc.md
+          - admin/kafka.md
           - admin/subscriptions.md
   - Runbooks:
       - runbooks/alerts.md
@@ -104,6 +105,7 @@ nav:
       - runbooks/client-errors.md
       - runbooks/lost-transactions.md
       - runbooks/lost-rows.md
+      - runbooks/cdc-gap.md
       - runbooks/dcs-loss.md
       - runbooks/majority-loss.md
       - runbooks/new-address.md
@@ -126,6 +128,7 @@ nav:
       - client/failure-modes/caches.md
       - client/failure-modes/database.md
       - client/failure-modes/jobs.md
+      - client/failure-modes/kafka.md
       - client/failure-modes/operation.md
       - client/failure-modes/overload.md
       - client/failure-modes/realtime.md

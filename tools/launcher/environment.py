@@ -152,7 +152,7 @@ def runs_shop(argv: "list[str]") -> bool:
     """Return True if the command starts the example shop."""
     paths = [number + 1 for number, word in enumerate(argv) if word in ("--dir", "--output", "--report")]
     names = [word.partition("-")[0] for number, word in enumerate(argv) if number not in paths]
-    return argv[:1] in (["demo"], ["drill"]) and (SHOP in names or "peak-hour" in argv)
+    return argv[:1] in (["demo"], ["drill"]) and (SHOP in names or "peak-hour" in argv or "cdc-kafka" in argv)
 
 
 def list_kinds(argv: "list[str]") -> "tuple[str, ...]":

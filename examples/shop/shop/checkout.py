@@ -14,7 +14,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from holdfast_client import current_request
-from shop import payments
+from shop import outbox, payments
 from shop.catalogue import MAX_ID
 from shop.context import browsing_db, checkout_db
 from shop.models import Order, OrderItem, Product
@@ -56,6 +56,7 @@ async def place_order(session: AsyncSession, customer: str, key: str, items: lis
         order.total_cents += price_cents * quantity
         order.items.append(OrderItem(product_id=product_id, quantity=quantity))
     session.add(order)
+    outbox.publish(session, order)
     await payments.enqueue(session, order)
     return {"order_id": str(order.id), "total_cents": order.total_cents}
 

@@ -31,6 +31,8 @@ MODULES = (
     "backlog",
     "invoices",
     "images",
+    "outbox",
+    "sales",
     #
     # Real-time features
     "page_views",

@@ -30,6 +30,8 @@ SWITCHES = {
     "service_isolation": "Calls for recommendations have a time budget, a concurrency limit and a circuit breaker.",
     "queue_isolation": "Each queue has its own supervised worker slots, and a late queue rejects optional work.",
     "staged_pipeline": "Thumbnails have priority, and an image is set aside after three attempts.",
+    "consumer_scaling": "The report of the lag asks for a consumer for each partition that is late.",
+    "customer_key": "The key of an order's message is its customer, and not its first product.",
     #
     # Real-time features
     "write_behind": "Page views are counted in Valkey and added to the database in batches.",
@@ -59,6 +61,7 @@ class Settings:
     database_url: str
     cache_url: str
     queue_url: str
+    kafka_servers: str
     provider_urls: tuple[str, ...]
     recommendations_url: str
     secret: str
@@ -85,6 +88,7 @@ def read_settings() -> Settings:
         database_url=variable("SHOP_DATABASE_URL", ""),
         cache_url=variable("SHOP_CACHE_URL", "redis://127.0.0.1:6379/0"),
         queue_url=variable("SHOP_QUEUE_URL", ""),
+        kafka_servers=variable("SHOP_KAFKA_SERVERS", ""),
         provider_urls=_split(variable("SHOP_PROVIDER_URLS", "")),
         recommendations_url=variable("SHOP_RECOMMENDATIONS_URL", ""),
         secret=variable("SHOP_SECRET", ""),
@@ -102,6 +106,7 @@ def require(*names: str) -> None:
     has_providers = bool(urls) and all(url.startswith(("http://", "https://")) and url[-1] != "/" for url in urls)
     checks = {
         "database_url": (bool(settings.database_url), DATABASE_HINT),
+        "kafka_servers": (bool(settings.kafka_servers), "List the brokers, as in kafka1:9092,kafka2:9092."),
         "provider_urls": (has_providers, "List the providers, as in http://127.0.0.1:9001,http://127.0.0.1:9002."),
         "secret": (len(settings.secret) >= 16, "Give all web processes the same 16 or more random characters."),
     }

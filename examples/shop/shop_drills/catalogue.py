@@ -4,11 +4,13 @@ import importlib
 import pkgutil
 
 import shop_drills
-from shop_drills.peak_hour.scenario import PEAK_HOUR as PEAK_HOUR
+from shop_drills.kafka.scenario import CDC_KAFKA
+from shop_drills.peak_hour.scenario import PEAK_HOUR
 from shop_drills.runner import Demo, Series
 from shop_drills.trial import ShopDrill
 
 DEMO = Demo()
+HOST_DRILLS = {drill.name: drill for drill in (PEAK_HOUR, CDC_KAFKA)}
 
 
 def load_drills() -> dict[str, ShopDrill]:

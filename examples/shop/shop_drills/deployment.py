@@ -28,6 +28,7 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
+from holdfast_lab.kafka.programs import provide_programs
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.configs import build_proxy_settings
 from holdfast_lab.sandbox.inventory import find_application_server
@@ -78,6 +79,7 @@ class Deployment:
         """Files of the processes, which `reset` removes."""
         self.components: tuple[str, ...] = ()
         self.disabled: frozenset[str] = frozenset()
+        self.kafka_servers = ""
         self._reservations = {name: _reserve_port() for name in _LISTENERS}
         self.ports: dict[str, int] = {name: held.getsockname()[1] for name, held in self._reservations.items()}
         if isinstance(cluster, LocalCluster):
@@ -132,6 +134,7 @@ class Deployment:
             "SHOP_DATABASE_URL": self.dsn,
             "SHOP_CACHE_URL": self.url("valkey"),
             "SHOP_QUEUE_URL": self.url("queue") if "queue" in self.components else "",
+            "SHOP_KAFKA_SERVERS": self.kafka_servers,
             "SHOP_PROVIDER_URLS": ",".join(map(self.url, PROVIDERS)),
             **({"SHOP_RECOMMENDATIONS_URL": self.url("recommendations")} if has_recommendations else {}),
             "SHOP_SECRET": self._secret,
@@ -389,16 +392,19 @@ def open_http_session() -> aiohttp.ClientSession:
 
 
 @contextlib.asynccontextmanager
-async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
+async def deploy(report: Callable[[str], None], *, for_kafka: bool = False) -> AsyncIterator[Deployment]:
     """Start a temporary cluster; `Deployment.reset` then starts the shop. Nothing outlives this process."""
     for package in ("nginx", "valkey"):
         _find_server(package)
+    if for_kafka:
+        await asyncio.to_thread(provide_programs, report)
+    parameters = {"wal_level": "logical"} if for_kafka else {}
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # for thousands of sockets
     async with (
         open_http_session() as http,
         open_spawner() as spawner,
-        temporary_cluster(nodes=3, progress=report, with_proxy=False) as cluster,
+        temporary_cluster(nodes=3, progress=report, with_proxy=False, parameters=parameters) as cluster,
     ):
         deployment = Deployment(cluster, spawner, http)
         try:

@@ -73,7 +73,7 @@ class Series:
 
     async def execute(self, options: StandaloneOptions) -> SeriesResult:
         result = SeriesResult()
-        async with deploy(options.report) as shop:
+        async with deploy(options.report, for_kafka=any(drill.needs_kafka for drill in self.drills)) as shop:
             for drill in self.drills:
                 try:
                     await shop.stop()

@@ -20,7 +20,7 @@ from typing import Any
 from holdfast_lab.drill.errors import FaultInjectionError
 
 _LIBRARIES = """
-    aiohttp.web cashews itsdangerous procrastinate psycopg psycopg_pool purgatory pydantic redis.asyncio
+    aiohttp.web aiokafka cashews itsdangerous procrastinate psycopg psycopg_pool purgatory pydantic redis.asyncio
     sqlalchemy.dialects.postgresql sqlalchemy.ext.asyncio stamina starlette.applications structlog uvicorn uvloop
     uvicorn.protocols.http.httptools_impl uvicorn.protocols.websockets.auto
 """

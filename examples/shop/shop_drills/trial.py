@@ -33,6 +33,7 @@ class ShopDrill:
     components: tuple[str, ...]
     """The processes that run when a trial begins, besides the cluster and its proxies; see `Deployment`."""
     run: Callable[[Trial], Coroutine[Any, Any, None]]
+    needs_kafka: bool = False
 
 
 class Trial:

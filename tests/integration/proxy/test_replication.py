@@ -21,15 +21,17 @@ from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
+from holdfast_lab.kafka.programs import provide_programs
+from holdfast_lab.kafka.servers import run_kafka
+from shop_drills.kafka.pipeline import CONNECTOR, FILES, build_connector_settings
 from tests.integration.proxy.test_login import login_error
-from tests.support.debezium.consumer import Debezium, debezium
 from tests.support.ports import free_port
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import PARAMETERS, Lab
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
 from tests.support.proxy.servers import PASSWORD, USER
 
-__all__ = ["debezium", "installation", "lab", "template"]
+__all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
 
 SETTINGS: dict[str, Any] = {
@@ -286,19 +288,30 @@ async def test_login_that_waits_for_a_standby_survives_the_start_of_a_switchover
 
 @pytest.mark.extended
 @pytest.mark.timeout(900)
-async def test_debezium_retries_until_the_agent_returns(debezium: Debezium, publisher: Publisher) -> None:
-    await publisher.execute("CREATE TABLE changes (writer int, number int, PRIMARY KEY (writer, number))")
-    await publisher.execute(f"GRANT SELECT ON changes TO {USER}; CREATE PUBLICATION changes FOR TABLE changes")
-    await debezium.start(publisher.dsn)
-    await publisher.execute("INSERT INTO changes VALUES (1, 1)")
-    await debezium.wait_until(lambda: (1, 1) in debezium.read_changes())
-    async with publisher.without_agent():
-        for prefix in ("holdfast", "application"):
-            await publisher.execute(f"SELECT pg_logical_emit_message(true, '{prefix}', '')")
-        await publisher.execute("INSERT INTO changes VALUES (1, 2)")
-        await debezium.wait_until(lambda: "cannot accept a replication connection" in debezium.read_log())
-    await debezium.wait_until(lambda: (1, 2) in debezium.read_changes())
-    assert debezium.read_message_prefixes() == {"application"}
+async def test_debezium_retries_until_the_agent_returns(publisher: Publisher, tmp_path: Path) -> None:
+    await publisher.execute(
+        "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, payload jsonb)"
+    )
+    await publisher.execute((FILES / "database.sql").read_text())
+    await publisher.execute(f"GRANT debezium TO {USER}")
+    settings = build_connector_settings(publisher.dsn) | {"database.user": USER, "heartbeat.action.query": ""}
+    worker_settings = (FILES / "worker.properties").read_text()
+    programs = await asyncio.to_thread(provide_programs, print)
+    async with run_kafka(programs, tmp_path / "kafka", worker_settings, {"DEBEZIUM_PASSWORD": PASSWORD}) as kafka:
+
+        async def wait_for_log(text: str) -> None:
+            while text not in await asyncio.to_thread(kafka.read_log, "worker"):  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+
+        await kafka.request("PUT", f"{CONNECTOR}/config", settings)
+        await wait_for_log("Processing messages")
+        async with publisher.without_agent():
+            await publisher.execute("SELECT pg_logical_emit_message(true, 'holdfast', '')")
+            await publisher.execute("INSERT INTO outbox VALUES (gen_random_uuid(), 'orders', 'key', '{}')")
+            await wait_for_log("cannot accept a replication connection")
+        while "shop.orders" not in (topics := (await kafka.request("GET", f"{CONNECTOR}/topics"))["shop"]["topics"]):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+    assert "shop.message" not in topics
 
 
 @pytest.mark.extended

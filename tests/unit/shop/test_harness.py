@@ -101,7 +101,10 @@ def test_every_drill_turns_off_existing_switches_and_has_a_scenario_of_its_own()
     assert [drill.name for drill in drills if not drill.switches or not set(drill.switches) <= SWITCHES.keys()] == []
     scenarios = [drill.scenario for drill in drills]
     shared = {drill.name for drill in drills if scenarios.count(drill.scenario) > 1}
-    assert shared == {"shop-edge-loss", "shop-dns-loss"}  # the two faults of G15
+    assert shared == {
+        *("shop-edge-loss", "shop-dns-loss"),  # the faults of G15
+        *("shop-queue-backlog", "shop-consumer-lag", "shop-hot-partition"),  # those of G9
+    }
 
 
 def test_missing_example_is_reported_with_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:

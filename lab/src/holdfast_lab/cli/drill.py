@@ -41,6 +41,7 @@ MIGRATION_DRILL = "online-migration"
 HOSTILE_DRILL = "hostile-tenant"
 SIDECAR_DRILLS = ("unnoticed-host-loss", "many-sidecars")
 PEAK_HOUR_DRILL = "peak-hour"
+SHOP_HOST_DRILLS = (PEAK_HOUR_DRILL, "cdc-kafka")
 HISTORY_FILE = "history.jsonl"
 
 
@@ -111,9 +112,9 @@ def _is_shop(name: str) -> bool:
 
 
 def _find_standalone(name: str) -> StandaloneDrill:
-    if name == PEAK_HOUR_DRILL:
-        peak_hour: StandaloneDrill = import_shop_catalogue().PEAK_HOUR
-        return peak_hour
+    if name in SHOP_HOST_DRILLS:
+        on_hosts: StandaloneDrill = import_shop_catalogue().HOST_DRILLS[name]
+        return on_hosts
     if not _is_shop(name):
         return _load_standalone()[name]
     shop = import_shop_catalogue()
@@ -126,7 +127,7 @@ def _find_standalone(name: str) -> StandaloneDrill:
 
 
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
-    names = [*_load_catalogue(), *_load_standalone(), PEAK_HOUR_DRILL, SHOP, ALL]
+    names = [*_load_catalogue(), *_load_standalone(), *SHOP_HOST_DRILLS, SHOP, ALL]
     if value not in names and not _is_shop(value):
         raise click.BadParameter(f"unknown drill {value!r}; choose from {', '.join(names)}.")
     return value
@@ -138,7 +139,7 @@ def list_drills(as_json: bool) -> None:
     """List the available drills."""
     drills: list[Drill | StandaloneDrill] = [*_load_catalogue().values(), *_load_standalone().values()]
     try:
-        drills += [_find_standalone(PEAK_HOUR_DRILL), *import_shop_catalogue().list_series()]
+        drills += [*map(_find_standalone, SHOP_HOST_DRILLS), *import_shop_catalogue().list_series()]
     except HostEnvironmentError:
         click.echo("note: the shop's drills are listed once `./holdfast demo shop` has run in a clone", err=True)
     if as_json:

@@ -107,13 +107,15 @@ def run_standalone(
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.system.logging_setup import configure_quiet_logs
     from holdfast_lab.drill.hosts.namespaces import enter_namespace
-    from holdfast_lab.drill.standalone import StandaloneOptions
+    from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 
     check_output_paths(drill_args)
+    steps = StepPrinter(err=drill_args.as_json)
+    if isinstance(drill, DrillDefinition) and drill.download is not None:
+        drill.download(steps)
     if drill.needs_hosts:
         enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
-    steps = StepPrinter(err=drill_args.as_json)
     options = StandaloneOptions(
         steps,
         drill_args.seed,

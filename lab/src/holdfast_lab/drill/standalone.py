@@ -88,6 +88,8 @@ class DrillDefinition:
     run: Callable[[StandaloneOptions], Awaitable[StandaloneResult]]
     scenarios: tuple[str, ...] = ()
     needs_hosts: bool = False
+    download: Callable[[Callable[[str], None]], object] | None = None
+    """Fetches programs while the network is still reachable. Its argument prints a line of progress."""
 
     async def execute(self, options: StandaloneOptions) -> StandaloneResult:
         return await self.run(options)

@@ -7,9 +7,9 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -29,26 +29,11 @@ SUBSCRIBER_SLOT: Final = "subscriber"
 _INSERT: Final = re.compile(r"^table public\.changes: INSERT: writer\[integer\]:(\d+) number\[integer\]:(\d+)$", re.M)
 
 
-class ExternalConsumer(Protocol):
-    """A further consumer of the publication ``changes``, which the caller of the drill provides and stops."""
-
-    slot: str
-
-    async def start(self, dsn: str) -> None:
-        """Create the slot, and return once the consumer streams from it."""
-
-    def read_changes(self) -> list[Change]:
-        """Return the changes that it has received, in order. Blocks."""
-
-
 class Consumers:
     """All consumers. They reconnect by themselves, and the drill never tells them about a failover."""
 
-    def __init__(
-        self, dsn: str, bin_dir: Path, user: OsUser | None, directory: Path, external: Sequence[ExternalConsumer]
-    ) -> None:
-        self._external = external
-        self.slots = (RECEIVER_SLOT, SUBSCRIBER_SLOT, *(consumer.slot for consumer in external))
+    def __init__(self, dsn: str, bin_dir: Path, user: OsUser | None, directory: Path) -> None:
+        self.slots = (RECEIVER_SLOT, SUBSCRIBER_SLOT)
         self._source_dsn = dsn
         self._user = user
         self._installation = find_installation(bin_dir, directory / "postgresql")
@@ -96,8 +81,6 @@ class Consumers:
         if await (await self._spawn("pg_recvlogical", *common, "--create-slot", PGPASSWORD=password)).wait() != 0:
             raise FaultInjectionError(f"pg_recvlogical could not create its slot: {self.read_logs()}")
         self.receiver = await self._spawn("pg_recvlogical", *common, "--start", "--file=stream", PGPASSWORD=password)
-        for consumer in self._external:
-            await consumer.start(self._source_dsn)
 
     async def read_changes(self) -> dict[str, list[Change]]:
         """Return the changes that each consumer has received, in order, by the name of its slot."""
@@ -106,7 +89,6 @@ class Consumers:
         return {
             RECEIVER_SLOT: [(int(w), int(n)) for w, n in _INSERT.findall(text[: text.rfind("\n") + 1])],
             SUBSCRIBER_SLOT: await fetch(self._subscriber_dsn, "SELECT writer, number FROM changes ORDER BY arrival"),
-            **{consumer.slot: await asyncio.to_thread(consumer.read_changes) for consumer in self._external},
         }
 
     def count_commit_tokens(self) -> int:
@@ -127,14 +109,12 @@ class Consumers:
 
 
 @contextlib.asynccontextmanager
-async def open_consumers(
-    dsn: str, bin_dir: Path, user: OsUser | None, external: Sequence[ExternalConsumer] = ()
-) -> AsyncIterator[Consumers]:
+async def open_consumers(dsn: str, bin_dir: Path, user: OsUser | None) -> AsyncIterator[Consumers]:
     """Yield running consumers of the table ``changes``. Stop them and remove their files afterwards."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-cdc-"))
     try:
         await asyncio.to_thread(directory.chmod, 0o755)  # they may run as another user
-        consumers = Consumers(dsn, bin_dir, user, directory, external)
+        consumers = Consumers(dsn, bin_dir, user, directory)
         try:
             await consumers.start()
             yield consumers

@@ -6,7 +6,7 @@ import itertools
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -22,7 +22,7 @@ from holdfast.system.account import resolve_os_user
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.cdc.checks import Change, check_stream
-from holdfast_lab.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, ExternalConsumer, open_consumers
+from holdfast_lab.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, open_consumers
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import fetch
 from holdfast_lab.drill.results.measurement import Measurement, make_target
@@ -69,7 +69,7 @@ class CdcResult:
     targets: list[Measurement] = field(default_factory=list)
 
 
-async def run_cdc_drill(report: Callable[[str], None], external: Sequence[ExternalConsumer] = ()) -> CdcResult:
+async def run_cdc_drill(report: Callable[[str], None]) -> CdcResult:
     """Run the drill once on a temporary cluster. Raises `HoldfastError` if a step fails or times out."""
     async with temporary_cluster(nodes=3, progress=report, parameters={"wal_level": "logical"}) as cluster:
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
@@ -78,7 +78,7 @@ async def run_cdc_drill(report: Callable[[str], None], external: Sequence[Extern
         await fetch(cluster.write_dsn, "CREATE PUBLICATION changes FOR TABLE changes")
         report("starting pg_recvlogical and a subscriber, both through the proxy")
         user = resolve_os_user(cluster.file.os_user)
-        async with open_consumers(cluster.write_dsn, Path(cluster.file.postgresql.path), user, external) as consumers:
+        async with open_consumers(cluster.write_dsn, Path(cluster.file.postgresql.path), user) as consumers:
             try:
                 return await _Scenario(cluster, consumers, report).run()
             except FaultInjectionError as error:
@@ -145,10 +145,7 @@ class _Scenario:
             await asyncio.sleep(_WRITE_INTERVAL_S)
 
     async def _wait_for_new_changes(self) -> None:
-        """Wait until every consumer has received a write that begins after this call.
-
-        An active slot does not show that: Debezium streams to find its position, and then connects again.
-        """
+        """Wait until every consumer has received a write that begins after this call."""
         earlier = len(self._acknowledged) + len(_WRITERS)
 
         async def has_arrived() -> bool:
