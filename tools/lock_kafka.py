@@ -8,7 +8,7 @@ from pathlib import Path
 
 KAFKA_VERSION = "4.4.0"
 DEBEZIUM_VERSION = "3.8.0.Final"
-LOCK_FILE = Path(__file__).parents[1] / "lab/src/holdfast_lab/kafka/programs.lock"
+LOCK_FILE = Path(__file__).parents[1] / "lab/src/holdfast_lab/sandbox/kafka/programs.lock"
 _CENTRAL = "https://repo.maven.apache.org/maven2"
 _CONNECTOR = "debezium-connector-postgres"
 _LIBRARIES = (

@@ -33,6 +33,7 @@ from tests.support.e2e.scenarios import (
     process_of,
     wait_for_report,
 )
+from tests.support.metrics import scrape
 
 __all__ = ["policy_cluster"]
 pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
@@ -334,3 +335,23 @@ async def test_asynchronous_failover_reports_slot_of_relayed_consumer(policy_clu
     assert await fetch(cluster, NAMES) == ["orders_cdc"]
     await wait_until_healthy(cluster)
     await clear_gap(cluster, "orders_cdc")
+
+
+async def test_metric_grows_until_the_consumer_confirms(cluster: LocalCluster) -> None:
+    url = cluster.topology.addresses[await current_leader(cluster)].api_url + "/metrics"
+
+    async def read_unconfirmed_s() -> float:
+        return (await scrape(url)).get(("slot_unconfirmed_seconds", "orders_cdc"), -1)
+
+    async def has_grown() -> bool:
+        return await read_unconfirmed_s() > 3
+
+    async def has_fallen() -> bool:
+        await fetch(cluster, "INSERT INTO orders VALUES (1)")
+        await fetch(cluster, ADVANCE)
+        return 0 <= await read_unconfirmed_s() < 3
+
+    await fetch(cluster, CREATE)
+    await wait_for(has_grown)
+    await wait_for(has_fallen)
+    await wait_for_slots(cluster, is_ready, step=ADVANCE)  # the standbys must not restart during the next test

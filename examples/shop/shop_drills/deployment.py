@@ -28,10 +28,10 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
-from holdfast_lab.kafka.programs import provide_programs
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.configs import build_proxy_settings
 from holdfast_lab.sandbox.inventory import find_application_server
+from holdfast_lab.sandbox.kafka.programs import provide_programs
 from holdfast_lab.sandbox.layout import LOOPBACK
 from holdfast_lab.sandbox.ports import is_port_free
 from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants, find_postmaster

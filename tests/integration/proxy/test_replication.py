@@ -21,8 +21,8 @@ from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
-from holdfast_lab.kafka.programs import provide_programs
-from holdfast_lab.kafka.servers import run_kafka
+from holdfast_lab.sandbox.kafka.programs import provide_programs
+from holdfast_lab.sandbox.kafka.servers import run_kafka
 from shop_drills.kafka.pipeline import CONNECTOR, FILES, build_connector_settings
 from tests.integration.proxy.test_login import login_error
 from tests.support.ports import free_port

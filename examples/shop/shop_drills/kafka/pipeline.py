@@ -20,9 +20,9 @@ from holdfast.features.cdc.operations import read_slots
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
-from holdfast_lab.kafka.programs import provide_programs
-from holdfast_lab.kafka.servers import KafkaServers, run_kafka
 from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.kafka.programs import provide_programs
+from holdfast_lab.sandbox.kafka.servers import KafkaServers, run_kafka
 from shop_drills.deployment import Deployment, wait_for
 
 FILES: Final = Path(__file__).parents[2] / "deploy" / "kafka"

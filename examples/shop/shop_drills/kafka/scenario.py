@@ -25,7 +25,7 @@ from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
-from holdfast_lab.kafka.programs import provide_programs
+from holdfast_lab.sandbox.kafka.programs import provide_programs
 from shop import schema
 from shop.consumer import DEAD_LETTER_TOPIC
 from shop.sales import TOPIC

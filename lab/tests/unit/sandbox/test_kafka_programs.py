@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast_lab.kafka import programs
+from holdfast_lab.sandbox.kafka import programs
 
 
 @pytest.fixture

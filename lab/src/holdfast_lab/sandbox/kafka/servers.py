@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 import aiohttp
 
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast_lab.kafka.programs import KafkaPrograms
+from holdfast_lab.sandbox.kafka.programs import KafkaPrograms
 from holdfast_lab.sandbox.layout import LOOPBACK
 from holdfast_lab.sandbox.ports import iter_free_ports
 

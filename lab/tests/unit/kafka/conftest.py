@@ -1,3 +1,0 @@
-from tests.support.sandbox.fixtures import place
-
-__all__ = ["place"]
