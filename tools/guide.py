@@ -29,7 +29,7 @@ SHOP = ROOT / "examples" / "shop"
 RESULTS = SHOP / "results"
 GUIDE = ROOT / "docs" / "client" / "failure-modes"
 _DIRECTIVE = re.compile(r"^<!-- (include|result|results)(?:: (.+?))? -->$", re.MULTILINE)
-_LANGUAGES = {".py": "python", ".conf": "nginx"}
+_LANGUAGES = {".py": "python", ".conf": "nginx", ".service": "ini"}
 _RESULT = TypeAdapter(DrillResult)
 
 

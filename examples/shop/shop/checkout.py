@@ -56,7 +56,7 @@ async def place_order(session: AsyncSession, customer: str, key: str, items: lis
         order.total_cents += price_cents * quantity
         order.items.append(OrderItem(product_id=product_id, quantity=quantity))
     session.add(order)
-    outbox.publish(session, order)
+    await outbox.publish(session, order)
     await payments.enqueue(session, order)
     return {"order_id": str(order.id), "total_cents": order.total_cents}
 

@@ -3,13 +3,14 @@
 import argparse
 import asyncio
 import signal
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import stamina
 import structlog
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, ConsumerRecord
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.errors import (
+    CommitFailedError,
     KafkaError,
     NoOffsetForPartitionError,
     OffsetOutOfRangeError,
@@ -18,7 +19,7 @@ from aiokafka.errors import (
 )
 from sqlalchemy.exc import DBAPIError
 
-from holdfast_client import KeyReused, OutcomeUnknown, Unavailable
+from holdfast_client import PRIMARY, KeyReused, OutcomeUnknown, Unavailable
 from shop import sales
 from shop.settings import require, settings
 
@@ -27,25 +28,35 @@ PARTITIONS = 6
 MAX_REPLICAS = 3
 TOPIC_RETENTION = timedelta(days=7)
 BATCH_SIZE = 20
+MAX_DEAD_LETTER_BYTES = 200_000
 _DATA_ERRORS = ("22", "23", "54")
 """The classes of SQLSTATE that depend on the values: data exception, constraint violation, limit exceeded."""
 
 log = structlog.get_logger()
 
 
-# A failure of the database or of Kafka says nothing about the message, so the partition waits for as long as it lasts.
-@stamina.retry(on=(Unavailable, OutcomeUnknown, KafkaError), attempts=None, timeout=None, wait_max=2)
 async def process(message: ConsumerRecord, producer: AIOKafkaProducer) -> None:
     """Apply a message or, if no attempt could succeed, store it in the dead-letter topic."""
-    try:
-        await sales.apply(message.value or b"")
-    except (ValueError, KeyReused, DBAPIError) as error:
-        if isinstance(error, DBAPIError) and not is_data_error(error):
-            raise
-        origin = f"{message.partition}:{message.offset}"
-        headers = [("origin", origin.encode()), ("error", str(error)[:1000].encode(errors="replace"))]
-        await producer.send_and_wait(DEAD_LETTER_TOPIC, message.value, message.key, headers=headers)
-        log.error("sales.dead_letter", origin=origin, error=type(error).__name__)
+    # An outage says nothing about the message, so the partition waits for as long as it lasts.
+    outages = (Unavailable, OutcomeUnknown, KafkaError)
+    async for attempt in stamina.retry_context(on=outages, attempts=None, timeout=None, wait_max=2):
+        with attempt:
+            try:
+                await sales.apply(message.value or b"")
+            except (ValueError, KeyReused, DBAPIError) as error:
+                if isinstance(error, DBAPIError) and not is_data_error(error):
+                    raise
+                await set_aside(message, error, producer)
+
+
+async def set_aside(message: ConsumerRecord, error: Exception, producer: AIOKafkaProducer) -> None:
+    """Store a dead letter. A long message is truncated, because Kafka would refuse its copy with the headers."""
+    origin = f"{message.partition}:{message.offset}"
+    headers = [("origin", origin.encode()), ("error", str(error)[:1000].encode(errors="replace"))]
+    value = (message.value or b"")[:MAX_DEAD_LETTER_BYTES]
+    key = (message.key or b"")[:MAX_DEAD_LETTER_BYTES]
+    await producer.send_and_wait(DEAD_LETTER_TOPIC, value, key, headers=headers)
+    log.error("sales.dead_letter", origin=origin, error=type(error).__name__)
 
 
 def is_data_error(error: DBAPIError) -> bool:
@@ -88,7 +99,8 @@ async def create_topics(admin: AIOKafkaAdminClient) -> None:
             raise SystemExit(f"could not create the topic {topic}: {message}")
 
 
-@stamina.retry(on=UnknownTopicOrPartitionError)  # the brokers learn of a new topic with a delay
+# The brokers learn of a new topic with a delay, and a killed consumer remains in the group for some seconds.
+@stamina.retry(on=(UnknownTopicOrPartitionError, CommitFailedError), attempts=None, timeout=60)
 async def set_up() -> None:
     """Create the missing topics, and move the group to the oldest message wherever it has no valid position."""
     async with sales.inspect_group() as (admin, reader):
@@ -103,13 +115,24 @@ async def set_up() -> None:
                 print(f"partition {partition.partition}: moved from position {position} to {oldest}")
 
 
+async def print_missing() -> None:
+    """Print the number of events that the read model lacks, and the times of the first and the last."""
+    count, *times = await sales.find_missing(datetime.fromtimestamp(0, UTC), datetime.now(UTC), after=PRIMARY)
+    print(count, *(time.isoformat() for time in times if time))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m shop.consumer", description="Build the read model of the sales.")
-    parser.add_argument("--setup", action="store_true", help="create the topics and the group's positions, and exit")
+    parser.set_defaults(task=consume)
+    for option, task, text in (
+        ("--setup", set_up, "create the topics and the group's positions, and exit"),
+        ("--missing", print_missing, "print the number of missing events, and the times of the first and the last"),
+    ):
+        parser.add_argument(option, dest="task", action="store_const", const=task, help=text)
     arguments = parser.parse_args()
     require("database_url", "kafka_servers")
     try:
-        asyncio.run(set_up() if arguments.setup else consume())
+        asyncio.run(arguments.task())
     except (NoOffsetForPartitionError, OffsetOutOfRangeError) as error:
         raise SystemExit(
             f"the group has no valid position, so messages may have expired: {error}\n"

@@ -31,7 +31,6 @@ MODULES = (
     "backlog",
     "invoices",
     "images",
-    "outbox",
     "sales",
     #
     # Real-time features

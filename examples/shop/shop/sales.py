@@ -8,6 +8,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
@@ -20,8 +21,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from holdfast_client import AsyncDatabase
-from shop.context import retry_policy
+from holdfast_client import PRIMARY, AsyncDatabase
+from shop.context import background_db, background_sessions, retry_policy
 from shop.models import Base
 from shop.outbox import OrderPlaced
 from shop.pools import create_sessions
@@ -29,10 +30,15 @@ from shop.settings import enabled, settings
 
 TOPIC = "shop.orders"
 GROUP = "sales"
+OUTBOX_RETENTION = timedelta(days=14)
 MAX_EVENT_AGE = timedelta(days=28)
 """Longer than the retention of the outbox and that of the topic together."""
 KEY_TTL = MAX_EVENT_AGE + timedelta(days=2)
 MAX_LAG_S = 3
+OVERDUE_AFTER = timedelta(seconds=8)
+OVERDUE_WINDOW = timedelta(minutes=1)
+"""The report of the lag examines only these events, because it is requested often."""
+PURGE_INTERVAL_S = 600
 REQUEST_TIMEOUT_MS = 10_000
 
 sales_db = AsyncDatabase(
@@ -55,9 +61,16 @@ _ADD = text("""
     ON CONFLICT (customer) DO UPDATE
     SET orders = sales.orders + 1, total_cents = sales.total_cents + excluded.total_cents
 """)
-_MISSING_EVENTS = text(f"""
-    CREATE OR REPLACE VIEW missing_sales_events AS SELECT * FROM outbox
-    WHERE NOT EXISTS (SELECT FROM holdfast_client.keys WHERE scope = '{GROUP}' AND key = id::text)
+IS_APPLIED = f"EXISTS (SELECT FROM holdfast_client.keys WHERE scope = '{GROUP}' AND key = id::text)"
+"""A condition on a row of the outbox."""
+_MISSING = text(f"""
+    SELECT count(*), min(created_at), max(created_at) FROM debezium.outbox
+    WHERE created_at BETWEEN :since AND :until AND NOT {IS_APPLIED}
+""")
+_PURGE = text(f"""
+    DELETE FROM debezium.outbox WHERE id IN (
+        SELECT id FROM debezium.outbox WHERE created_at < now() - :retention AND {IS_APPLIED} LIMIT 10000
+    ) RETURNING 1
 """)
 
 
@@ -72,6 +85,20 @@ async def apply(value: bytes) -> None:
     if datetime.now(UTC) - event.placed_at > MAX_EVENT_AGE:
         raise ValueError("the event's idempotency key may have expired")
     await add_order(event.customer, event.total_cents, key=str(event.event_id), scope=GROUP)
+
+
+@background_db.query()
+async def find_missing(session: AsyncSession, since: datetime, until: datetime) -> tuple[Any, ...]:
+    """Return the number of events of a period that have not been applied, and the times of the first and the last."""
+    return tuple((await session.execute(_MISSING, {"since": since, "until": until})).one())
+
+
+async def purge_outbox() -> None:
+    """Delete old events, but none that the read model still lacks."""
+    while settings.kafka_servers:
+        async with background_sessions.begin() as session:
+            deleted = (await session.scalars(_PURGE, {"retention": OUTBOX_RETENTION})).all()
+        await asyncio.sleep(1 if deleted else PURGE_INTERVAL_S)
 
 
 @contextlib.asynccontextmanager
@@ -118,11 +145,11 @@ async def show_lag(request: Request) -> Response:
         raise HTTPException(503, "kafka_unavailable") from None
     late = sum(seconds > MAX_LAG_S for seconds in lag_s.values())
     needed = max(1, late) if enabled("consumer_scaling") else 1
-    return JSONResponse({"lag_s": lag_s, "alert": late > 0, "consumers_needed": needed})
-
-
-async def setup(session: AsyncSession) -> None:
-    await session.execute(_MISSING_EVENTS)
+    # An event that never reaches Kafka causes no lag there.
+    until = datetime.now(UTC) - OVERDUE_AFTER
+    overdue, _, _ = await find_missing(until - OVERDUE_WINDOW, until, after=PRIMARY)
+    return JSONResponse({"lag_s": lag_s, "overdue": overdue, "alert": late + overdue > 0, "consumers_needed": needed})
 
 
 routes = [Route("/internal/sales-lag", show_lag)]
+background = [purge_outbox]

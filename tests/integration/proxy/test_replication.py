@@ -289,9 +289,6 @@ async def test_login_that_waits_for_a_standby_survives_the_start_of_a_switchover
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 async def test_debezium_retries_until_the_agent_returns(publisher: Publisher, tmp_path: Path) -> None:
-    await publisher.execute(
-        "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, payload jsonb)"
-    )
     await publisher.execute((FILES / "database.sql").read_text())
     await publisher.execute(f"GRANT debezium TO {USER}")
     settings = build_connector_settings(publisher.dsn) | {"database.user": USER, "heartbeat.action.query": ""}
@@ -307,7 +304,7 @@ async def test_debezium_retries_until_the_agent_returns(publisher: Publisher, tm
         await wait_for_log("Processing messages")
         async with publisher.without_agent():
             await publisher.execute("SELECT pg_logical_emit_message(true, 'holdfast', '')")
-            await publisher.execute("INSERT INTO outbox VALUES (gen_random_uuid(), 'orders', 'key', '{}')")
+            await publisher.execute("INSERT INTO debezium.outbox VALUES (gen_random_uuid(), 'orders', 'key', '{}')")
             await wait_for_log("cannot accept a replication connection")
         while "shop.orders" not in (topics := (await kafka.request("GET", f"{CONNECTOR}/topics"))["shop"]["topics"]):  # noqa: ASYNC110
             await asyncio.sleep(0.2)

@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from holdfast_client import KeyReused, OutcomeUnknown, Unavailable
-from shop import consumer, outbox, sales
+from shop import consumer, sales
 from shop_drills.kafka.checks import Delivery, check_topic
 
 
@@ -31,7 +31,8 @@ async def process(monkeypatch: pytest.MonkeyPatch, value: bytes | None, *errors:
             raise remaining.pop(0)
         outcomes.append("applied")
 
-    async def send_and_wait(topic: str, *_: object, **__: object) -> None:
+    async def send_and_wait(topic: str, value: bytes, key: bytes, **_: object) -> None:
+        assert len(value) + len(key) < 1_000_000
         outcomes.append(topic)
 
     monkeypatch.setattr(sales, "add_order", add_order)
@@ -46,8 +47,8 @@ def wrap(error: psycopg.Error) -> DBAPIError:
 
 @pytest.mark.parametrize(
     "value",
-    [None, b"\xff", b"{}", encode(total_cents=-1), encode(sales.MAX_EVENT_AGE + timedelta(hours=1))],
-    ids=range(5),
+    [None, b"\xff", b"{}", b"x" * 2**20, encode(total_cents=-1), encode(sales.MAX_EVENT_AGE + timedelta(hours=1))],
+    ids=range(6),
 )
 async def test_invalid_or_outdated_message_is_a_dead_letter(monkeypatch: pytest.MonkeyPatch, value: Any) -> None:
     assert await process(monkeypatch, value) == [consumer.DEAD_LETTER_TOPIC]
@@ -72,7 +73,7 @@ async def test_error_that_is_not_the_messages_fault_stops_the_consumer(monkeypat
 
 
 def test_keys_outlast_every_copy_of_an_event() -> None:
-    assert outbox.RETENTION + consumer.TOPIC_RETENTION < sales.MAX_EVENT_AGE < sales.KEY_TTL
+    assert sales.OUTBOX_RETENTION + consumer.TOPIC_RETENTION < sales.MAX_EVENT_AGE < sales.KEY_TTL
 
 
 @pytest.mark.parametrize(

@@ -224,7 +224,7 @@ class _Run:
         await asyncio.sleep(_HOLD_S)
         await self._cluster.kill_postgres(primary)
         await self._shop.primary(other_than=primary)
-        survivors = await query("SELECT 1 FROM outbox WHERE aggregateid = 'discarded'")
+        survivors = await query("SELECT 1 FROM debezium.outbox WHERE aggregateid = 'discarded'")
         self._trial.confirm(not survivors, "the failover discarded the commit")
 
     async def _cut_power(self) -> None:
@@ -295,7 +295,7 @@ class _Run:
 
 
 def _build_event(key: str, payload: object) -> sql.Composed:
-    statement = sql.SQL("INSERT INTO outbox VALUES (gen_random_uuid(), 'orders', {}, {})")
+    statement = sql.SQL("INSERT INTO debezium.outbox VALUES (gen_random_uuid(), 'orders', {}, {})")
     return statement.format(key, json.dumps(payload))
 
 
