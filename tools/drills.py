@@ -109,7 +109,7 @@ def render_pages() -> dict[Path, str]:
         PAGE: expected,
         TARGETS_PAGE: targets,
         frameworks.PAGE: applications,
-        GUIDE / EXPANSIONS_FILE: render_expansions(),
+        **{directory / EXPANSIONS_FILE: render_expansions(directory) for directory in (GUIDE, ROOT / "docs" / "admin")},
     }
 
 

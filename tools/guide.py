@@ -50,9 +50,9 @@ def expand(markdown: str) -> str:
     return _DIRECTIVE.sub(lambda match: f"\n{handlers[match[1]](match[2])}\n", markdown)
 
 
-def render_expansions() -> str:
+def render_expansions(directory: Path) -> str:
     """Return each directive's text as JSON for ``holdfast manual``, which is installed without the shop."""
-    directives = {match[0] for page in GUIDE.glob("*.md") for match in _DIRECTIVE.finditer(page.read_text())}
+    directives = {match[0] for page in directory.glob("*.md") for match in _DIRECTIVE.finditer(page.read_text())}
     return json.dumps({directive: expand(directive).strip() for directive in sorted(directives)}, indent=0) + "\n"
 
 
