@@ -307,17 +307,14 @@ def has_started(record: Json) -> bool:
     return record["phase"] not in _STOPPED_PHASES and not record["is_stopped"]
 
 
-def is_to_end(target: list[str]) -> bool:
-    return all(option.startswith("--cluster-id") for option in target)
-
-
-def require_archiving(options: Json) -> None:
-    """Refuse a restore to the end while a server runs whose last commits cannot be archived."""
+def require_fixed_end(options: Json) -> None:
+    """Refuse a restore to the end while a server runs, because a client could commit after the last archiving."""
     running = [name for name, host in options["hosts"].items() if host["is_running"]]
-    if running and is_to_end(options["target"]) and not find_primary(options["status"]):
+    if running and all(option.startswith("--cluster-id") for option in options["target"]):
         raise RestoreError(
-            f"PostgreSQL runs on {', '.join(running)}, but `holdfast status` shows no primary, so the latest WAL "
-            "cannot be archived: repair that or, to restore without it, stop holdfast-agent on every node"
+            f"cannot restore to the end while PostgreSQL runs on {', '.join(running)}: stop all clients, run `holdfast "
+            "backup mark NAME`, and give holdfast_to_name=NAME. To discard the commits that are not archived, stop "
+            "holdfast-agent on every node instead"
         )
 
 
@@ -326,7 +323,6 @@ def check_restore(options: Json) -> Json:
     hosts = options["hosts"]
     records = list_newest_records(hosts)
     primary = find_primary(options["status"])
-    has_standby = any(node["streaming"] for node in options["status"].get("nodes", ()))
     is_repeated = any(record["phase"] == "starting" and record["target"] == options["target"] for record in records)
     if is_repeated or not all(map(has_started, records)):
         if any(record["is_undoing"] for record in records):
@@ -339,16 +335,16 @@ def check_restore(options: Json) -> Json:
         require_hosts(records[0]["hosts"], hosts)
         if len(records) < len(hosts) and any(record["phase"] != "stopping" for record in records):
             raise RestoreError(f"a host has lost its record of the unfinished restore: {_MANUAL}")
-        if all(record["phase"] == "stopping" and not record.get("is_archived") for record in records):
-            require_archiving(options)
-        return records[0] | {"is_new": False, "primary": primary, "has_standby": has_standby}
+        if all(record["phase"] == "stopping" for record in records):
+            require_fixed_end(options)
+        return records[0] | {"is_new": False, "primary": primary}
     if options["status"].get("region") or any(host["has_region"] for host in hosts.values()):
         raise RestoreError(
             "the cluster has another region, which could then be writable too: run `holdfast region remove` in the "
             f"primary region first, or {_MANUAL}"
         )
     require_hosts([name for host in hosts.values() for name in host["voters"]], hosts)
-    require_archiving(options)
+    require_fixed_end(options)
     nodes = {name: host for name, host in hosts.items() if host["is_node"]}
     node = primary if primary in nodes else next(iter(nodes))
     cluster_ids = {host["cluster_id"] for host in nodes.values()} - {""}
@@ -362,7 +358,6 @@ def check_restore(options: Json) -> Json:
         "cluster_id": min(cluster_ids, default=""),
         "node": node,
         "primary": primary,
-        "has_standby": has_standby,
         "tablespaces": {oid: path for host in nodes.values() for oid, path in host["tablespaces"].items()},
     }
 
@@ -510,22 +505,6 @@ def stop_services(*names: str) -> None:
 @step
 def stop_proxy(_: Json) -> None:
     stop_services("proxy", "vip")
-
-
-@step
-def archive_rest(decision: Json) -> None:
-    """Archive the commits since `archive`, if the restore has no target that ends before them."""
-    record = read_last()
-    if record["phase"] != "stopping" or record["is_undoing"] or not is_to_end(record["target"]):
-        return
-    try:
-        archive(record)  # again in each run, because clients may have returned
-    except RestoreError as error:
-        if record.get("is_archived") and not decision["has_standby"]:
-            return  # an earlier run has stopped the standbys, which both a commit and the archiving need
-        hint = "The proxies are stopped. The playbook holdfast.cluster.undo_restore starts them again"
-        raise RestoreError(f"{error}\n{hint}") from error
-    store(record, is_archived=True)
 
 
 @step

@@ -4,13 +4,6 @@
   vars:
     _step: stop_proxy
 
-- name: Archive the last commits
-  ansible.builtin.include_tasks: restore-step.yml
-  vars:
-    _step: archive_rest
-    _step_options: "{{ _restore }}"
-  when: inventory_hostname == _restore.primary
-
 # Otherwise, the primary would switch over.
 - name: Stop the standbys
   ansible.builtin.include_tasks: restore-step.yml

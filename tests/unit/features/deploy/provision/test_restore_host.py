@@ -24,7 +24,7 @@ from tests.support.provision.cluster_file import read_tree
 
 PLAYBOOKS = ROOT / "packaging/ansible/playbooks"
 TARGET = ["--to-name=mark"]
-PRIMARY = {"name": "n1", "role": "primary", "agent_alive": True, "streaming": False}
+PRIMARY = {"name": "n1", "role": "primary", "agent_alive": True}
 SERVING = {"primary": "n1", "primary_lost": None, "nodes": [PRIMARY], "region": None}
 
 
@@ -320,13 +320,6 @@ def test_undo_stops_nothing_if_a_former_file_is_missing(tmp_path: Path, monkeypa
     assert not node.program.read_last()["is_undoing"]
 
 
-def test_restore_to_the_end_archives_after_the_last_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node(tmp_path, monkeypatch)
-    node.play("restore", "restore.yml", [])
-    first_words = [command.split()[:4] for command in node.commands[:3]]
-    assert [words[-1] for words in first_words] == ["holdfast-proxy", "before-restore", "holdfast-agent"]
-
-
 def test_undo_is_refused_if_a_directory_has_reappeared_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -357,29 +350,15 @@ def test_undo_is_refused_after_a_concurrent_confirmation(tmp_path: Path, monkeyp
         node.program.begin_undo(undo)
 
 
-def test_restore_to_the_end_is_refused_while_a_server_runs_unnoticed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("target", [[], ["--cluster-id=former"]])
+@pytest.mark.parametrize("is_continued", [False, True])
+def test_restore_to_the_end_is_refused_while_a_server_runs(
+    target: list[str], is_continued: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(tmp_path, monkeypatch)
-    node.status = {}
-    assert node.decide("restore", [])["is_new"]
+    decision = node.decide("restore", target)
+    if is_continued:
+        node.program.begin_restore(decision)
     node.program.find_postmaster = lambda: 1
-    with pytest.raises(node.program.RestoreError, match="cannot be archived"):
-        node.decide("restore", [])
-
-
-@pytest.mark.parametrize("has_standby", [True, False])
-def test_continued_restore_to_the_end_must_archive_again_while_commits_are_possible(
-    has_standby: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(_: object) -> None:
-        raise node.program.RestoreError("timeout")
-
-    node = Node(tmp_path, monkeypatch)
-    decision = node.decide("restore", [])
-    node.program.begin_restore(decision)
-    node.program.archive_rest(decision)
-    node.status = SERVING | {"nodes": [PRIMARY, PRIMARY | {"name": "n2", "role": "standby", "streaming": has_standby}]}
-    node.program.archive = fail
-    with pytest.raises(node.program.RestoreError) if has_standby else nullcontext():
-        node.play("restore", "restore.yml", [])
+    with pytest.raises(node.program.RestoreError, match="while PostgreSQL runs on n1"):
+        node.decide("restore", target)
