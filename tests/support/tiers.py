@@ -1,13 +1,15 @@
 """A pytest plugin that selects a tier of tests, and distributes it over worker processes.
 
-The quick tier is the default, ``--full`` adds the other tests with servers, and ``--all`` adds the extended tier. Paths
-on the command line run regardless of their tier, except for cases marked ``extended``.
+The default is the quick tier, and the tests of changed packages. ``--full`` adds the other tests with servers, and
+``--all`` the extended tier. Paths on the command line run regardless of their tier, except for cases marked
+``extended``.
 """
 
 import fcntl
 import os
 import re
 import shutil
+import subprocess
 import tempfile
 import zlib
 from collections.abc import Generator
@@ -16,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests.support.changes import belongs_to_change, list_changed_paths
 from tests.support.installations import oldest_and_newest, version_id
 
 if TYPE_CHECKING:
@@ -34,6 +37,7 @@ _WORKERS_MAX = 12
 _MEMORY_DIR = "/dev/shm"
 _SPACE_PER_WORKER_BYTES = 2**30
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
+_CHANGED_PATHS = pytest.StashKey[list[str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -41,9 +45,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--full", action="store_true", help="Also run the other integration and end-to-end tests.")
     group.addoption("--all", action="store_true", help="Like --full, with the extended tier and the oldest PostgreSQL.")
     group.addoption("--skip-quick", action="store_true", help="With --full or --all, omit the quick tier.")
+    group.addoption("--since", metavar="COMMIT", help="Add the tests of the packages that differ from it, not HEAD.")
+    group.addoption("--only-quick", action="store_true", help="Omit the tests of the packages that have changed.")
 
 
-def _is_quick(path: str) -> bool:
+def is_quick(path: str) -> bool:
     return path.startswith(QUICK_PATHS) and not path.startswith(EXCLUDED_PATHS)
 
 
@@ -58,12 +64,33 @@ def runs_full_tier(config: pytest.Config) -> bool:
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("skip_quick") and not runs_full_tier(config):
         raise pytest.UsageError("--skip-quick needs --full or --all, and no paths")
+    config.stash[_CHANGED_PATHS] = _find_changes(config)
     if not _has_paths(config) and config.option.durations is None:
         config.option.durations = 10
     # Extended tests inject disk faults, and their simulated hosts have their own /dev/shm.
     needs_disk = config.getoption("all") or any("extended" in argument for argument in config.args)
     if not needs_disk and "TMPDIR" not in os.environ:
         _keep_temporary_files_in_memory(config)
+
+
+def _find_changes(config: pytest.Config) -> list[str]:
+    commit = config.getoption("since")
+    if _has_paths(config) or runs_full_tier(config) or config.getoption("only_quick"):
+        if commit:
+            raise pytest.UsageError("--since cannot be combined with paths, --only-quick, --full or --all")
+        return []
+    try:
+        return list_changed_paths(config.rootpath, commit or "HEAD")
+    except (OSError, subprocess.CalledProcessError) as error:
+        if not commit:
+            return []  # a source archive has no history
+        detail = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else error
+        raise pytest.UsageError(f"could not compare the working tree with {commit}: {detail}") from error
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    count = len(config.stash[_CHANGED_PATHS])
+    return [f"changed files: {count}; their packages' tests are added (see --only-quick)"] if count else []
 
 
 def _keep_temporary_files_in_memory(config: pytest.Config) -> None:
@@ -86,7 +113,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return True
     if _has_paths(config) or runs_full_tier(config) or not collection_path.match("test_*.py"):
         return None
-    return not _is_quick(collection_path.relative_to(config.rootpath).as_posix()) or None
+    module = collection_path.relative_to(config.rootpath).as_posix()
+    if is_quick(module) or belongs_to_change(config.rootpath, module, config.stash[_CHANGED_PATHS]):
+        return None
+    return True
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -95,7 +125,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     def is_selected(item: pytest.Item) -> bool:
         if item.get_closest_marker("extended") or _find_shard(item.nodeid) in older_versions:
             return bool(config.getoption("all"))
-        return not (config.getoption("skip_quick") and _is_quick(item.nodeid))
+        return not (config.getoption("skip_quick") and is_quick(item.nodeid))
 
     config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
     items[:] = sorted(filter(is_selected, items), key=_rank)
