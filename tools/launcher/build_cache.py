@@ -7,7 +7,7 @@ process decides once, because compiled modules depend on each other's C structur
 
 import os
 import sys
-from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, SourceFileLoader
 
 TYPE_CHECKING = False  # avoids importing typing at every interpreter start
 if TYPE_CHECKING:
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 SOURCES = os.path.join(ROOT, "src")
+recorder = None  # type: object
 
 
 def find_build_dir(env: str) -> str:
@@ -56,7 +57,17 @@ class BuildFinder:
 
 
 def install() -> None:
-    sys.meta_path.insert(0, BuildFinder())
+    """Install the finder or, during mutation testing, the probe, which needs the modules uncompiled."""
+    global recorder
+    directory = os.environ.get("HOLDFAST_PROBE_DIR")
+    if not directory:
+        sys.meta_path.insert(0, BuildFinder())
+    elif recorder is None:  # Python can process a .pth file twice
+        loader = SourceFileLoader("_holdfast_probe", os.path.join(ROOT, "tools", "mutation", "probe.py"))
+        probe = type(sys)(loader.name)
+        probe.__file__ = loader.path
+        loader.exec_module(probe)
+        recorder = probe.install(directory)
 
 
 def uninstall() -> None:

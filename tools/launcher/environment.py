@@ -145,6 +145,8 @@ def is_complete(env: str) -> bool:
 
 def strip_group(argv: "list[str]") -> "list[str]":
     """Return the arguments from the word that determines which programs are needed."""
+    if argv[:1] == ["mutate"]:
+        return ["test"]
     return argv[1:] if argv[:2] in (["lab", "drill"], ["run", "proxy"]) else argv
 
 
