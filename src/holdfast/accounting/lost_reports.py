@@ -54,11 +54,11 @@ async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> 
     """Look up relation names on the primary or the relay. Dropped relations are omitted, as are all without one."""
     from holdfast.postgres.catalog import CatalogReader  # loads psycopg, which most commands do not need
 
-    cluster_state = await cluster.read_cluster_state()
-    if cluster_state is None or cluster_state.upstream_node is None:
-        return {}
     names: dict[str, str] = {}
-    with suppress(PostgresError, AgentUnavailableError):
+    with suppress(DcsUnavailableError, PostgresError, AgentUnavailableError):
+        cluster_state = await cluster.read_cluster_state()
+        if cluster_state is None or cluster_state.upstream_node is None:
+            return {}
         async with start_worker(cluster, cluster_state.upstream_node, read_only=True) as worker:
             databases = await (await worker.open(CatalogReader, "postgres")).list_databases()
             for oid, name in databases.items():
