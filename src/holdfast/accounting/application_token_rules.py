@@ -12,7 +12,7 @@ from typing import Final
 from holdfast.accounting.commit_token_rules import MAX_SCAN_BYTES, WalRange
 from holdfast.accounting.rules import OutcomeEvidence, check_epoch, prove_no_unlisted_commits
 from holdfast.core.model.lost_transactions import LostTransactionReport
-from holdfast.core.model.lsn import Lsn, TimelineHistory
+from holdfast.core.model.lsn import Lsn, TimelineHistory, find_timeline_starts
 from holdfast.core.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, widen_xid
 
 SLACK_BYTES: Final = 64 * 1024
@@ -71,35 +71,30 @@ class TokenMatch:
 
 
 def plan_app_token_scan(
-    query: AppTokenQuery, current_epoch: int, history: TimelineHistory, end: Lsn, epoch_starts: Mapping[int, Lsn]
+    query: AppTokenQuery, current_epoch: int, history: TimelineHistory, end: Lsn
 ) -> tuple[WalRange, ...]:
     """Return the WAL ranges to scan, newest first. ``end`` is the current end of WAL.
 
     Raises `ConfigurationError` if the query names a future epoch.
     """
-    check_epoch(query.epoch or 0, current_epoch)
+    if query.epoch is not None:
+        check_epoch(query.epoch, current_epoch)
     ranges: list[WalRange] = []
     remaining_bytes = MAX_SCAN_BYTES
     next_epoch = None
-    for epoch, start_lsn, end_lsn in _iter_epoch_ranges(current_epoch, history, end, epoch_starts):
+    for epoch, start_lsn, end_lsn in _iter_epoch_ranges(current_epoch, history, end):
         start = Lsn(max(start_lsn, _get_scan_start(query), end_lsn - remaining_bytes))
         if query.epoch in (None, epoch) and start < end_lsn:
             ranges.append(WalRange(epoch, next_epoch, start, end_lsn))
             remaining_bytes -= end_lsn - start
         next_epoch = epoch
-        if remaining_bytes <= 0:
-            break
     return tuple(ranges)
 
 
-def _iter_epoch_ranges(
-    current_epoch: int, history: TimelineHistory, end: Lsn, epoch_starts: Mapping[int, Lsn]
-) -> Iterable[tuple[int, Lsn, Lsn]]:
+def _iter_epoch_ranges(current_epoch: int, history: TimelineHistory, end: Lsn) -> Iterable[tuple[int, Lsn, Lsn]]:
     """Yield (epoch, start, end) for each epoch in the current timeline's history, newest first."""
     end_lsn = end
-    switches = sorted((s for s in history if s.timeline < current_epoch), key=lambda s: s.timeline, reverse=True)
-    for epoch, before in zip((current_epoch, *(s.timeline for s in switches)), (*switches, None), strict=True):
-        start_lsn = epoch_starts.get(epoch, Lsn(0)) if before is None else before.switch_lsn
+    for epoch, start_lsn in reversed(find_timeline_starts(current_epoch, history).items()):
         yield epoch, start_lsn, end_lsn
         end_lsn = start_lsn
 
@@ -148,10 +143,9 @@ def decide_absent(
     ``scans`` is keyed by epoch, and ``end`` is the end of WAL before the scans.
     """
     read = [f"the token is not in the WAL of epoch {e}, read from {scan.start}" for e, scan in sorted(scans.items())]
-    epoch_starts = {start.epoch: start.divergence_lsn for start in evidence.epoch_starts}
     ranges = {
         e: (start_lsn, end_lsn)
-        for e, start_lsn, end_lsn in _iter_epoch_ranges(evidence.current_epoch, evidence.history, end, epoch_starts)
+        for e, start_lsn, end_lsn in _iter_epoch_ranges(evidence.current_epoch, evidence.history, end)
     }
     epoch = query.epoch
     if any(scan.is_nontransactional for scan in scans.values()):
@@ -174,7 +168,7 @@ def decide_absent(
 
 
 def _get_scan_start(query: AppTokenQuery) -> Lsn:
-    return Lsn(0) if query.lsn is None else Lsn(max(0, query.lsn - SLACK_BYTES))
+    return Lsn(0) if query.lsn is None else Lsn(query.lsn - SLACK_BYTES)
 
 
 def _build_answer(query: AppTokenQuery, rule: str, *evidence: str, is_present: bool | None = None) -> OutcomeResult:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.core.model.commit_token import TokenQuery, TokenResult
-from holdfast.core.model.lsn import Lsn, TimelineHistory
+from holdfast.core.model.lsn import Lsn, TimelineHistory, find_timeline_starts
 from holdfast.core.model.outcome import TransactionOutcome
 
 MAX_SCAN_BYTES: Final = 256 * 1024 * 1024
@@ -66,30 +66,23 @@ class TokenEvidence:
 
 
 def plan_token_scan(
-    queries: Iterable[TokenQuery],
-    current_epoch: int,
-    history: TimelineHistory,
-    end: Lsn,
-    epoch_starts: Mapping[int, Lsn],
+    queries: Iterable[TokenQuery], current_epoch: int, history: TimelineHistory, end: Lsn
 ) -> dict[int, WalRange]:
     """Return the WAL range to scan for each queried epoch. ``end`` is the current end of WAL."""
-    switches = {switch.timeline: switch.switch_lsn for switch in history}
-    lineage = (*sorted(switches), current_epoch)
+    starts = find_timeline_starts(current_epoch, history)
     first: dict[int, Lsn] = {}
-    for query in queries:
-        start_lsn = max(query.after_lsn, epoch_starts.get(query.epoch, Lsn(0)))
+    for query in (query for query in queries if query.epoch in starts):
+        start_lsn = max(query.after_lsn, starts[query.epoch])
         first[query.epoch] = min(start_lsn, first.get(query.epoch, start_lsn))
     ranges = {}
     for epoch, start in first.items():
-        end_lsn = end if epoch == current_epoch else switches.get(epoch)
-        if end_lsn is None or epoch > current_epoch:
-            continue
-        next_epoch = next((other for other in lineage if other > epoch), None)
-        ranges[epoch] = WalRange(epoch, next_epoch, max(start, Lsn(max(0, end_lsn - MAX_SCAN_BYTES))), end_lsn)
+        next_epoch = next((other for other in starts if other > epoch), None)
+        end_lsn = end if next_epoch is None else starts[next_epoch]
+        ranges[epoch] = WalRange(epoch, next_epoch, Lsn(max(start, end_lsn - MAX_SCAN_BYTES)), end_lsn)
     return ranges
 
 
-def decide_token(query: TokenQuery, evidence: TokenEvidence, epoch_starts: Mapping[int, Lsn]) -> TokenResult:
+def decide_token(query: TokenQuery, evidence: TokenEvidence) -> TokenResult:
     if query.epoch > evidence.current_epoch:
         return _build_answer(query, "token.early")
     is_current_epoch = query.epoch == evidence.current_epoch
@@ -100,14 +93,13 @@ def decide_token(query: TokenQuery, evidence: TokenEvidence, epoch_starts: Mappi
         return _build_answer(query, "token.running")
     if not evidence.is_confirmed:
         return _build_answer(query, "token.unconfirmed")
-    if not is_current_epoch and query.epoch not in {switch.timeline for switch in evidence.history}:
+    starts = find_timeline_starts(evidence.current_epoch, evidence.history)
+    if query.epoch not in starts:
         return _build_answer(query, "token.abandoned-timeline")
     scan = evidence.scans.get(query.epoch)
-    xid = None if scan is None else scan.xids.get(query.token)
-    if scan is not None and xid is not None:
+    if scan is not None and (xid := scan.xids.get(query.token)) is not None:
         return _build_answer(query, "token.committed" if xid in scan.committed else "token.rolled-back", xid)
-    start_lsn = max(query.after_lsn, epoch_starts.get(query.epoch, Lsn(0)))
-    if scan is None or start_lsn < scan.start:
+    if scan is None or max(query.after_lsn, starts[query.epoch]) < scan.start:
         return _build_answer(query, "token.wal-unavailable")
     return _build_answer(query, "token.absent")
 

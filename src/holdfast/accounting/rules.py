@@ -140,7 +140,7 @@ class _OutcomeResolver:
         self._xid = xid
         self._evidence = evidence
         self._epoch_starts = {start.epoch: start for start in evidence.epoch_starts}
-        self._switch_lsns = {s.timeline: s.switch_lsn for s in evidence.history if s.timeline < evidence.current_epoch}
+        self._switch_lsns = {s.timeline: s.switch_lsn for s in evidence.history}
         self._lineage = (*sorted(self._switch_lsns), evidence.current_epoch)
         """Epochs in the current timeline history, oldest first."""
 
@@ -152,8 +152,8 @@ class _OutcomeResolver:
             if self._is_before_divergence(report.timeline):
                 continue  # the same transaction exists in the current history
             ids = [x for t in report.transactions for x in self._get_full_xids(report, t)]
-            newest = max([*ids, *self._get_newest_xid(report)], default=-1)
-            if self._xid in ids or (self._may_have_assigned(report.timeline) and self._xid <= newest):
+            is_reached = any(self._xid <= other for other in (*ids, *self._get_newest_xid(report)))
+            if self._xid in ids or (self._may_have_assigned(report.timeline) and is_reached):
                 epochs.add(report.timeline)
         return tuple(sorted(epochs))
 

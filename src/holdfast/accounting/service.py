@@ -93,8 +93,7 @@ class OutcomeService:
         starts = await read_epoch_starts(self._instance)
         history = await read_timeline_history(self._instance, epoch)
         end_lsn = await read_flush_lsn(self._instance)
-        start_lsns = {start.epoch: start.divergence_lsn for start in starts}
-        wal_ranges = application_token_rules.plan_app_token_scan(lookup, epoch, history, end_lsn, start_lsns)
+        wal_ranges = application_token_rules.plan_app_token_scan(lookup, epoch, history, end_lsn)
         matches = {s.timeline: await find_application_token(self._instance, s, lookup.token) for s in wal_ranges}
         events = await self._dcs.read_events(ALL_EVENTS)
         lost_reports, unreachable = await self._fetch_lost_reports()
@@ -140,10 +139,9 @@ class OutcomeService:
         current_epoch = await self._read_leader_epoch()
         pids = {lookup.pid for lookup in first.lookups if lookup.epoch == current_epoch}
         history = await read_timeline_history(self._instance, current_epoch)
-        starts = find_timeline_starts(current_epoch, history)
         running: frozenset[int] = frozenset()
         is_confirmed = True
-        end_lsn = starts[current_epoch]
+        end_lsn = find_timeline_starts(current_epoch, history)[current_epoch]
         if pids:
             running = await find_running_sessions(self._instance, pids)
             is_confirmed = await self._is_confirmed(current_epoch)
@@ -152,13 +150,13 @@ class OutcomeService:
         requests = [request for request in self._token_requests if request is first or request.awaits(ended_epochs)]
         lookups = [lookup for request in requests for lookup in request.lookups]
         matches = {}
-        for epoch, wal_range in plan_token_scan(lookups, current_epoch, history, end_lsn, starts).items():
+        for epoch, wal_range in plan_token_scan(lookups, current_epoch, history, end_lsn).items():
             tokens = [lookup.token for lookup in lookups if lookup.epoch == epoch]
             matches[epoch] = await find_tokens(self._instance, wal_range, tokens)
         if await self._read_leader_epoch() != current_epoch:
             raise HoldfastError("the primary changed during the lookup. Retry it")
         evidence = TokenEvidence(current_epoch, history, is_confirmed, running, matches)
-        results = {lookup: decide_token(lookup, evidence, starts) for lookup in lookups}
+        results = {lookup: decide_token(lookup, evidence) for lookup in lookups}
         aborted = [lookup for lookup in lookups if results[lookup].outcome is outcome.TransactionOutcome.ABORTED]
         for epoch in ended_epochs:
             keys = [build_answer_key("commit", lookup.token) for lookup in aborted if lookup.epoch == epoch]

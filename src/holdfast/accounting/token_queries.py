@@ -128,7 +128,7 @@ def _link_segments(instance: Instance, wal_range: WalRange, segment_bytes: int) 
     directory = Path(tempfile.mkdtemp(prefix="tokens-", dir=layout.agent_dir))
     if layout.owner is not None:
         os.chown(directory, layout.owner.uid, layout.owner.gid)
-    last = format_segment_name(wal_range.timeline, max(wal_range.end - 1, 0), segment_bytes)
+    last = format_segment_name(wal_range.timeline, wal_range.end - 1, segment_bytes)
     position = Lsn(wal_range.start - wal_range.start % segment_bytes)
     while position < wal_range.end:
         name = format_segment_name(wal_range.timeline, position, segment_bytes)
@@ -146,12 +146,10 @@ def _link_segments(instance: Instance, wal_range: WalRange, segment_bytes: int) 
 def _find_contiguous_start(directory: Path, wal_range: WalRange, segment_bytes: int) -> Lsn:
     """Return the LSN from which the range is available without gaps."""
     start = wal_range.end
-    position = Lsn(max(wal_range.end - 1, 0) // segment_bytes * segment_bytes)
+    position = Lsn((wal_range.end - 1) // segment_bytes * segment_bytes)
     while position + segment_bytes > wal_range.start:
         if not path_exists(directory / format_segment_name(wal_range.timeline, position, segment_bytes)):
             return start
         start = max(position, wal_range.start)
-        if position == 0:
-            break
         position = Lsn(position - segment_bytes)
     return Lsn(start)

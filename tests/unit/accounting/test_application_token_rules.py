@@ -23,11 +23,10 @@ from tests.unit.accounting.test_rules import ASYNC, DIVERGED, QUORUM, SERVED, jo
 
 CURRENT_EPOCH, END = 2, Lsn(0x300)
 SCANS = {1: AppTokenScan(Lsn(0)), 2: AppTokenScan(Lsn(0x100))}
-EPOCH_START_LSNS = {start.epoch: start.divergence_lsn for start in DIVERGED.epoch_starts}
 
 
 def plan_scan(query: AppTokenQuery, end: Lsn = END) -> tuple[WalRange, ...]:
-    return plan_app_token_scan(query, CURRENT_EPOCH, DIVERGED.history, end, EPOCH_START_LSNS)
+    return plan_app_token_scan(query, CURRENT_EPOCH, DIVERGED.history, end)
 
 
 def test_scan_covers_all_timelines_unless_epoch_is_given() -> None:
@@ -46,6 +45,15 @@ def test_scan_is_bounded_by_size_limit_and_lsn() -> None:
     assert plan_scan(AppTokenQuery("a", None, near), far) == (WalRange(2, None, Lsn(near - SLACK_BYTES), far),)
     old = plan_scan(AppTokenQuery("a", 1, Lsn(0x80)), far)
     assert old == (WalRange(1, 2, Lsn(0), Lsn(0x100)),)  # other epochs do not use up the limit
+
+
+def test_epochs_share_the_size_limit_newest_first_and_empty_ones_are_left_out() -> None:
+    half = MAX_SCAN_BYTES // 2
+    history = tuple(TimelineSwitch(epoch, Lsn(n * half)) for epoch, n in ((1, 1), (2, 4), (4, 4)))
+    assert plan_app_token_scan(AppTokenQuery("a"), 5, history, Lsn(5 * half)) == (
+        WalRange(5, None, Lsn(4 * half), Lsn(5 * half)),
+        WalRange(2, 4, Lsn(3 * half), Lsn(4 * half)),
+    )
 
 
 def matches(query: AppTokenQuery, scans: dict[int, AppTokenScan], *lost_tokens: str) -> tuple[TokenMatch, ...]:
@@ -69,27 +77,34 @@ def test_token_is_matched_in_wal_and_lost_transaction_reports() -> None:
     )  # matches are deduplicated
 
 
-def ended(xid: int, outcome: TransactionOutcome, rule: str = "x") -> OutcomeResult:
-    return OutcomeResult(xid, 1, outcome, rule, "", outcome is TransactionOutcome.COMMITTED)
-
-
-def test_committed_retry_wins_and_conflicting_outcomes_are_ambiguous() -> None:
-    two = (TokenMatch(1, 5), TokenMatch(1, 6))
-    aborted, committed = ended(5, TransactionOutcome.ABORTED), ended(6, TransactionOutcome.COMMITTED)
-    result = decide_matched("a", two, (aborted, committed))
-    assert (result.xid, result.outcome, result.token) == (6, TransactionOutcome.COMMITTED, "a")
-    assert result.evidence[0] == "transaction 5 of epoch 1 has the token: aborted"
-    assert (
-        decide_matched("a", two, (ended(5, TransactionOutcome.COMMITTED), committed)).outcome
-        is TransactionOutcome.COMMITTED
-    )
-    assert (
-        decide_matched("a", two, (aborted, ended(6, TransactionOutcome.ABORTED))).outcome is TransactionOutcome.ABORTED
-    )
-    twice = decide_matched("a", two, (ended(5, TransactionOutcome.LOST), committed))
-    assert (twice.rule, twice.xid, len(twice.evidence)) == ("unknown.token-ambiguous", None, 2)
-    many = tuple(TokenMatch(1, xid) for xid in range(9))
-    assert decide_matched("a", many, (committed,)).rule == "unknown.token-ambiguous"
+@pytest.mark.parametrize(
+    ("outcomes", "unresolved_count", "deciding"),
+    [
+        (["lost"], 0, 0),
+        (["aborted", "committed"], 0, 1),
+        (["committed", "aborted"], 0, 0),
+        (["committed", "committed", "aborted"], 0, 1),
+        (["aborted"] * 3, 0, 2),
+        (["lost", "committed"], 0, None),
+        (["committed"], 1, None),
+    ],
+)
+def test_newest_transaction_that_did_not_abort_decides_unless_outcomes_conflict(
+    outcomes: list[str], unresolved_count: int, deciding: int | None
+) -> None:
+    answers = [
+        OutcomeResult(100 + n, 1, TransactionOutcome(text), "x", "", None, (f"evidence {n}",))
+        for n, text in enumerate(outcomes)
+    ]
+    result = decide_matched("a", [TokenMatch(1, 100 + n) for n in range(-unresolved_count, len(answers))], answers)
+    for answer, line in zip(answers, result.evidence[unresolved_count:], strict=False):
+        assert f" {answer.xid} " in line
+        assert line.endswith(answer.outcome)
+    if deciding is None:
+        assert (result.rule, result.xid, result.token) == ("unknown.token-ambiguous", None, "a")
+        assert len(result.evidence) == unresolved_count + len(answers)
+    else:
+        assert replace(result, evidence=result.evidence[len(answers) :]) == replace(answers[deciding], token="a")
 
 
 def absent(query: AppTokenQuery, scans: dict[int, AppTokenScan] = SCANS, **changes: object) -> OutcomeResult:
@@ -97,6 +112,9 @@ def absent(query: AppTokenQuery, scans: dict[int, AppTokenScan] = SCANS, **chang
     result = decide_absent(query, scans, evidence, END)
     assert (result.outcome, result.reason) == APP_TOKEN_RULES[result.rule]
     assert (result.xid, result.token) == (None, "a")
+    if result.rule != "unknown.token-not-yet":
+        is_absence_proved = result.rule in ("aborted.token-absent", "unknown.token-may-be-lost")
+        assert result.is_present is (False if is_absence_proved else None)
     return result
 
 
@@ -141,7 +159,7 @@ def test_complete_report_decides_for_abandoned_timeline() -> None:
     )
 
 
-@pytest.mark.parametrize("token", ["order-4711", "4711", "3f2a 0b:?", "x" * 200])
+@pytest.mark.parametrize("token", ["order-4711", "4", "3f2a 0b:?", "x" * 200])
 def test_valid_token_is_accepted(token: str) -> None:
     assert parse_token(token) == token
     assert is_app_token(token)

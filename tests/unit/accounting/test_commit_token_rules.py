@@ -24,7 +24,7 @@ from holdfast.core.model.commit_token import (
     serialize_token_queries,
     serialize_token_results,
 )
-from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.lsn import Lsn, TimelineSwitch
 from holdfast.core.model.outcome import TransactionOutcome
 
@@ -35,8 +35,8 @@ SCAN = TokenScan(Lsn(1000), {"a-77": 700, "b-77": 701}, frozenset({700}))
 EVIDENCE = TokenEvidence(5, HISTORY, True, frozenset(), {3: SCAN})
 
 
-def rule(query: TokenQuery = QUERY, evidence: TokenEvidence = EVIDENCE, starts: dict[int, Lsn] | None = None) -> str:
-    result = decide_token(query, evidence, starts or {})
+def rule(query: TokenQuery = QUERY, evidence: TokenEvidence = EVIDENCE) -> str:
+    result = decide_token(query, evidence)
     assert TOKEN_RULES[result.rule] == (result.outcome, result.reason)
     assert result.token == query.token
     return result.rule
@@ -46,7 +46,7 @@ def test_wal_of_current_history_decides_outcome() -> None:
     assert rule() == "token.committed"
     assert rule(replace(QUERY, token="b-77")) == "token.rolled-back"
     assert rule(replace(QUERY, token="c-77")) == "token.absent"
-    assert decide_token(QUERY, EVIDENCE, {}).xid == 700
+    assert decide_token(QUERY, EVIDENCE).xid == 700
 
 
 def test_token_of_abandoned_timeline_is_not_committed() -> None:
@@ -73,28 +73,36 @@ def test_outcome_with_missing_or_wrong_pid_is_unknown_only_in_current_epoch(pid:
     current = TokenEvidence(3, (), True, frozenset(), {3: SCAN})
     for token, final_rule in (("a-77", "token.committed"), ("b-77", "token.rolled-back"), ("c-77", "token.absent")):
         query = replace(QUERY, token=token, pid=pid)
-        assert decide_token(query, current, {}).outcome is TransactionOutcome.UNKNOWN
+        assert decide_token(query, current).outcome is TransactionOutcome.UNKNOWN
         assert rule(query) == final_rule
+
+
+@pytest.mark.parametrize(("pid", "expected"), [(0, "token.pid-unknown"), (1, "token.absent")])
+def test_pid_of_zero_is_unknown_even_if_the_token_ends_with_it(pid: int, expected: str) -> None:
+    assert (
+        rule(TokenQuery(f"c-{pid}", 3, Lsn(1000), pid), TokenEvidence(3, (), True, frozenset(), {3: SCAN})) == expected
+    )
 
 
 def test_partial_scan_does_not_prove_absence() -> None:
     late = replace(EVIDENCE, scans={3: replace(SCAN, start=Lsn(1001))})
     assert rule(QUERY, late) == "token.committed"
     assert rule(replace(QUERY, token="c-77"), late) == "token.wal-unavailable"
-    assert rule(replace(QUERY, token="c-77", after_lsn=Lsn(0)), late, {3: Lsn(1001)}) == "token.absent"
+    began_later = replace(late, history=(TimelineSwitch(2, Lsn(1001)), *HISTORY))
+    assert rule(replace(QUERY, token="c-77"), began_later) == "token.absent"
     assert rule(QUERY, replace(EVIDENCE, scans={})) == "token.wal-unavailable"
 
 
 def test_scan_has_one_range_per_epoch_from_earliest_query() -> None:
     queries = [QUERY, replace(QUERY, after_lsn=Lsn(900)), replace(QUERY, epoch=4), replace(QUERY, epoch=6)]
     current = replace(QUERY, epoch=5, after_lsn=Lsn(0))
-    ranges = plan_token_scan([*queries, current], 5, HISTORY, Lsn(9000), {5: Lsn(5000)})
+    ranges = plan_token_scan([*queries, current], 5, HISTORY, Lsn(9000))
     assert ranges == {3: WalRange(3, 5, Lsn(900), Lsn(5000)), 5: WalRange(5, None, Lsn(5000), Lsn(9000))}
 
 
 def test_scan_size_is_bounded() -> None:
     end = Lsn(3 * MAX_SCAN_BYTES)
-    assert plan_token_scan([QUERY], 3, (), end, {})[3].start == end - MAX_SCAN_BYTES
+    assert plan_token_scan([QUERY], 3, (), end)[3].start == end - MAX_SCAN_BYTES
 
 
 def test_token_messages_queries_and_results_round_trip() -> None:
@@ -105,13 +113,19 @@ def test_token_messages_queries_and_results_round_trip() -> None:
     assert (parsed.token, parsed.client.user, len(parsed.client.application)) == ("t-1", "älice", 200)
     for text in ("", "7", "{}", '["a"]', '["a", 1, 2, 3, 4]'):
         assert TokenMessage.from_text(text) is None
-    assert parse_token_queries(serialize_token_queries((QUERY,))) == (QUERY,)
-    results = (decide_token(QUERY, EVIDENCE, {}),)
+    queries = (QUERY,) * MAX_TOKEN_QUERIES
+    assert parse_token_queries(serialize_token_queries(queries)) == queries
+    results = (decide_token(QUERY, EVIDENCE),)
     assert parse_token_results(serialize_token_results(results)) == results
     with pytest.raises(ConfigurationError, match="at most 1000"):
-        parse_token_queries(serialize_token_queries((QUERY,) * (MAX_TOKEN_QUERIES + 1)))
-    with pytest.raises(ConfigurationError, match="cannot be read"):
+        parse_token_queries(serialize_token_queries((*queries, QUERY)))
+
+
+def test_malformed_request_or_response_is_rejected_with_its_first_error() -> None:
+    with pytest.raises(ConfigurationError, match=r"0\.token: .*string"):
         parse_token_queries(b'[{"token": 1}]')
+    with pytest.raises(StoredStateError, match="string"):
+        parse_token_results(b'[{"token": 1}]')
 
 
 def test_every_rule_has_description_and_outcome_known_to_proxy() -> None:

@@ -5,8 +5,10 @@ from dataclasses import dataclass, field, replace
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from pydantic import JsonValue
 
-from holdfast.accounting.rules import RULES, OutcomeEvidence, decide_outcome
+from holdfast.accounting.rules import MAX_CLIENTS_NAMED, RULES, OutcomeEvidence, decide_outcome
+from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.event import Event
@@ -28,6 +30,10 @@ SERVED = (Event(1, "n1", "epoch.serving", 1, None, {"leader": "n1"}),)
 
 def opened(epoch: int, quorum: str) -> Event:
     return Event(epoch, "n2", "epoch.opened", epoch, None, {"quorum": quorum})
+
+
+def event(kind: str, epoch: int, **detail: str) -> Event:
+    return Event(epoch, "n1", kind, epoch, None, dict(detail))
 
 
 def joined(epoch: int, node: str, timeline: int, position: str) -> Event:
@@ -82,7 +88,24 @@ ABANDONED = replace(
     events=(Event(2, "n2", "epoch.serving", 2, None, {"leader": "n2"}),),
 )
 EPOCH_2_REPORT = replace(report(lost(1005), node="n2", timeline=2), epoch=3)
+THREE_EPOCHS = replace(
+    DIVERGED,
+    current_epoch=3,
+    epoch_starts=(*DIVERGED.epoch_starts, EpochStart(3, Lsn(0x110), 2000)),
+    history=(*DIVERGED.history, TimelineSwitch(2, Lsn(0x110))),
+    lost_reports=(),
+    events=(),
+)
+"""Evidence where epoch 3 followed at next XID 2000, with no reports and an empty event log."""
 ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, XactStatus.IN_PROGRESS
+
+
+def with_events(evidence: OutcomeEvidence, *events: Event) -> OutcomeEvidence:
+    return replace(evidence, events=(*evidence.events, *events))
+
+
+def with_reports(evidence: OutcomeEvidence, *reports: LostTransactionReport) -> OutcomeEvidence:
+    return replace(evidence, lost_reports=reports)
 
 
 @pytest.mark.parametrize(
@@ -166,6 +189,32 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1005, None, with_status(XactStatus.FUTURE, NOT_LISTED), "unknown.not-listed"),
         (1005, None, with_status(XactStatus.FUTURE, replace(NOT_LISTED, events=())), "unknown.not-assigned"),
         (900, None, PREPARED, "committed.again"),
+        (999, None, with_events(DIVERGED, event("epoch.serving", 2, leader="n2")), "committed.confirmed"),
+        (1005, None, replace(NOT_LISTED, events=(event("epoch.opened", 1),)), "committed.confirmed"),
+        # An abandoned epoch can have assigned any XID of the epoch from which it branched.
+        (699, None, ABANDONED, "committed.confirmed"),
+        (700, None, ABANDONED, "unknown.possibly-reused"),
+        (1000, 2, with_reports(ABANDONED, EPOCH_2_REPORT), "aborted.not-listed"),
+        (900, 1, with_reports(ABANDONED, report(lost(900), timeline=2)), "committed.confirmed"),
+        # The oldest epoch needs no record of its start.
+        (999, 1, replace(DIVERGED, epoch_starts=DIVERGED.epoch_starts[1:]), "committed.confirmed"),
+        (
+            999,
+            None,
+            with_status(ABORTED, replace(NOT_LISTED, epoch_starts=DIVERGED.epoch_starts[1:])),
+            "unknown.may-be-lost",
+        ),
+        (1000, 1, with_events(NOT_LISTED, event("upgrade.committed", 2)), "aborted.not-listed"),
+        (1000, 1, with_events(THREE_EPOCHS, event("upgrade.committed", 3)), "unknown.not-listed"),
+        (2000, 2, with_events(THREE_EPOCHS, event("upgrade.committed", 2)), "unknown.not-listed"),
+        (1000, 1, with_events(ABANDONED, event("upgrade.committed", 2)), "unknown.not-listed"),
+        # A later primary can commit a transaction that it has inherited, but not one whose XID it has reused.
+        (900, 1, with_status(ABORTED, with_reports(THREE_EPOCHS, report(lost(900), timeline=2))), "lost.listed"),
+        (1005, 1, with_reports(THREE_EPOCHS, report(lost(1005), timeline=2)), "unknown.not-listed"),
+        (1005, 2, with_reports(THREE_EPOCHS, COMPLETE_REPORT), "committed.confirmed"),
+        (1005, 1, with_reports(DIVERGED, report(replace(lost(1005), is_partial=True))), "lost.listed"),
+        (1005, None, with_reports(THREE_EPOCHS, report(timeline=2), COMPLETE_REPORT), "unknown.reused"),
+        (2**33, None, with_reports(DIVERGED, replace(COMPLETE_REPORT, next_xid=1008)), "committed.confirmed"),
     ],
 )
 def test_evidence_selects_rule(xid: int, epoch: int | None, evidence: OutcomeEvidence, rule: str) -> None:
@@ -197,7 +246,50 @@ def test_reused_xid_requires_epoch() -> None:
 def test_unknown_outcome_can_still_report_absence() -> None:
     results = [decide_outcome(1000, 1, NOT_LISTED), decide_outcome(999, 1, with_status(ABORTED, NOT_LISTED))]
     assert [(a.outcome, a.is_present) for a in results] == [(TransactionOutcome.UNKNOWN, False)] * 2
-    assert "the lost transaction report of n1, the primary of epoch 1, is missing" in results[0].evidence
+
+
+@pytest.mark.parametrize(
+    ("xid", "evidence", "present", "absent"),
+    [
+        (1000, NOT_LISTED, ["epoch 2", "0/100", "XID 1000", "n1", "missing"], ["unreachable"]),
+        (1000, replace(NOT_LISTED, unreachable=("n1",)), ["n1", "unreachable"], ["missing"]),
+        (1000, replace(NOT_LISTED, events=()), ["event log"], ["n1"]),
+        (1000, with_events(NOT_LISTED, event("durability.weakened", 1, reason="fsync")), ["fsync"], []),
+        (1000, with_reports(DIVERGED, report(read_error="torn"), report(divergence_lsn=0x180)), ["torn"], ["missing"]),
+        (1000, with_reports(DIVERGED, report(node="n3", read_error="torn")), ["missing"], ["torn"]),
+        (1000, with_reports(DIVERGED, report(timeline=2, read_error="torn")), ["missing"], ["torn"]),
+        (1005, DIVERGED, ["committed then", "n1", "0/100"], ["prepared"]),
+        (1005, with_reports(DIVERGED, report(lost(1005, prepared_gid="p"))), ["prepared as 'p'"], ["committed"]),
+        (1005, with_reports(DIVERGED, report(replace(lost(1005), client=ClientIdentity("u", "d")))), ["u@d"], []),
+        (
+            900,
+            with_status(
+                ABORTED, with_reports(THREE_EPOCHS, report(lost(900), node="n2", timeline=2), report(lost(900)))
+            ),
+            ["n1"],
+            ["n2"],
+        ),
+    ],
+)
+def test_evidence_names_the_facts(xid: int, evidence: OutcomeEvidence, present: list[str], absent: list[str]) -> None:
+    text = "\n".join(decide_outcome(xid, 1, evidence).evidence)
+    assert [fact for fact in present + absent if fact in text] == present
+
+
+@pytest.mark.parametrize("count", [1, MAX_CLIENTS_NAMED, MAX_CLIENTS_NAMED + 1])
+def test_unknown_outcome_names_a_limited_number_of_clients_in_doubt(count: int) -> None:
+    client: dict[str, JsonValue] = {"user": "u", "database": "d", "application": "", "address": "", "at_ms": 0}
+    clients: list[JsonValue] = [client | {"outcome": "unknown", "epoch": 1}] * count
+    clients += [client | {"outcome": "rolled_back", "epoch": 1}, client | {"outcome": "unknown", "epoch": 2}]
+    evidence = with_events(NOT_LISTED, Event(3, "proxy", "outcomes.unknown", 2, None, {"clients": clients}))
+    added = decide_outcome(1000, 1, evidence).evidence[len(decide_outcome(1000, 1, NOT_LISTED).evidence) :]
+    assert ["u@d" in line for line in added] == [n < MAX_CLIENTS_NAMED for n in range(count)]
+    assert ("and 1 more" in added[-1]) == (count > MAX_CLIENTS_NAMED)
+
+
+def test_unplanned_region_promotion_puts_only_the_epoch_before_it_in_doubt() -> None:
+    evidence = with_events(THREE_EPOCHS, event("region.promoted", 3, fencing="forced"))
+    assert decide_outcome(2005, None, evidence).candidate_epochs == (2, 3)
 
 
 def test_outcome_is_unknown_if_an_unplanned_region_promotion_may_have_lost_the_commit() -> None:
