@@ -7,10 +7,13 @@ import pytest
 from holdfast.accounting.loss_proof import (
     assess_losses,
     find_salvage_gaps,
+    find_skipped_epochs,
+    is_proved_unacknowledged,
     list_omissions,
     remove_duplicates,
     was_synchronous,
 )
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import Member, Region
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import UNLOGGED_TABLES
@@ -48,6 +51,8 @@ FAILOVER = [SERVING, opened(2, QUORUM), serving(2, "n2")]
 REJOINED = n1_event("node.rejoined")
 WEAKENED = n1_event("durability.weakened", 1, "fsync is off")
 UNLOGGED = replace(WEAKENED, detail={"code": UNLOGGED_TABLES, "reason": "unlogged tables"})
+SWITCHOVER = n1_event("candidate.chosen", 2, ChoiceReason.SWITCHOVER_TARGET.value)
+FORCED = [SERVING, Event(2, "n2", "epoch.opened", 2, None, {"overruled_nodes": ["n1", "n3"]}), serving(2, "n2")]
 
 
 @pytest.mark.parametrize(
@@ -64,14 +69,15 @@ UNLOGGED = replace(WEAKENED, detail={"code": UNLOGGED_TABLES, "reason": "unlogge
         ([*FAILOVER, n1_event("rewind.started"), REJOINED], [], [], 2, "no list of its divergent WAL"),
         ([*FAILOVER, n1_event("wal.analysis_failed", reason="disk full"), REJOINED], [], [], 2, "be listed: disk full"),
         ([*FAILOVER, WEAKENED], [report(HEARTBEAT)], [], 2, "weakened in epoch 1: fsync is off"),
-        ([*FAILOVER, WEAKENED, n1_event("candidate.chosen", 2, ChoiceReason.SWITCHOVER_TARGET.value)], [], [], 2, None),
-        (
-            [*FAILOVER, UNLOGGED, n1_event("candidate.chosen", 2, ChoiceReason.SWITCHOVER_TARGET.value)],
-            [],
-            [],
-            2,
-            "unlogged tables",
-        ),
+        ([*FAILOVER, WEAKENED, SWITCHOVER], [], [], 2, None),
+        ([SERVING, opened(2, QUORUM), SWITCHOVER], [], [], 2, "n1 has not rejoined"),
+        ([*FAILOVER, n1_event("candidate.chosen", 2, "another reason")], [], [], 2, "n1 has not rejoined"),
+        (FORCED, [report()], [], 2, "epoch 2 was forced, and n3 has not rejoined"),
+        (FORCED, [report(node="n3")], [], 2, "epoch 2 was forced, and n1 has not rejoined"),
+        (FORCED, [report(node="n3"), report(timeline=2, epoch=3)], [], 2, "epoch 2 was forced, and n1"),
+        ([*FORCED, REJOINED], [report(node="n3")], [], 2, None),
+        (FORCED, [], [], 1, None),
+        ([*FAILOVER, UNLOGGED, SWITCHOVER], [], [], 2, "unlogged tables"),
         ([*FAILOVER, n1_event("durability.weakened", 2)], [report(HEARTBEAT)], [], 2, None),
         ([SERVING, opened(2, QUORUM), opened(3, QUORUM)], [report(HEARTBEAT, epoch=3)], [], 3, None),
         ([SERVING, opened(2, ASYNC), serving(2, "n2")], [report(HEARTBEAT)], [], 2, None),
@@ -137,6 +143,7 @@ def test_epoch_of_the_other_region_is_not_taken_for_an_unrecorded_failover() -> 
 
 STANDBY_REGION = Region(1, 2, "dr", "id", ())
 FENCED = Event(2, "n2", "region.fenced", 1, None, {"peer": "dr"})
+DEMOTED = replace(FENCED, kind="region.demoted")
 
 
 @pytest.mark.parametrize(
@@ -146,6 +153,10 @@ FENCED = Event(2, "n2", "region.fenced", 1, None, {"peer": "dr"})
         ([SERVING], [], replace(STANDBY_REGION, is_fenced=True), ["the other region", "only during"]),
         ([SERVING, FENCED], [], STANDBY_REGION, ["the other region", "n1 has not rejoined"]),
         ([SERVING, FENCED, REJOINED], [], STANDBY_REGION, ["the other region"]),
+        ([FENCED], [], STANDBY_REGION, ["the other region"]),
+        ([SERVING, DEMOTED, FENCED], [], STANDBY_REGION, ["the other region"]),
+        ([SERVING, DEMOTED, serving(3, "n3"), FENCED], [], STANDBY_REGION, ["the other region", "n3 has not rejoined"]),
+        ([SERVING, serving(3, "n3"), FENCED], [report(node="n3", timeline=3)], STANDBY_REGION, ["the other region"]),
         ([SERVING, FENCED], [report(CLIENT_WRITE)], STANDBY_REGION, ["saw them succeed", "the other region"]),
         (
             [SERVING, FENCED, n1_event("clone.started")],
@@ -174,6 +185,7 @@ def test_failed_analysis_during_the_rejoin_of_a_region_is_reported() -> None:
     events = [SERVING, FENCED, replace(n1_event("wal.analysis_failed", reason="disk full"), source="n2"), REJOINED]
     failure = "the divergent WAL of n2 could not be listed: disk full"
     assert failure in assess_losses(events, [], [], 2, region=STANDBY_REGION).doubts
+    assert failure in find_salvage_gaps(events[:-1], [], [], 2, STANDBY_REGION)
     assert failure not in find_salvage_gaps(events, [report(node="n2", timeline=3)], [], 3, STANDBY_REGION)
 
 
@@ -182,10 +194,59 @@ def test_salvaged_rows_are_incomplete_if_any_transaction_of_the_failover_may_be_
     longer = report(CLIENT_WRITE, replace(CLIENT_WRITE, xid=9, lsn=Lsn(150)), node="n2")
     assert list_omissions([own], [own, report(CLIENT_WRITE, node="n2")], []) == []
     assert list_omissions([own], [own, replace(longer, divergence_lsn=Lsn(90))], []) == []
-    assert list_omissions([own], [own, longer], []) == ["other lists of this failover have 1 more transaction"]
-    assert list_omissions([own], [own], ["n2"]) == ["n2 is unreachable, so its reports are missing"]
     truncated = replace(own, read_error="WAL is missing")
-    assert list_omissions([truncated], [truncated], []) == ["the WAL of n1 was not read completely: WAL is missing"]
+    unlisted, unread, unreachable = (
+        *list_omissions([own], [own, longer], []),
+        *list_omissions([truncated], [truncated], ["n3"]),
+    )
+    assert "1 more transaction" in unlisted
+    assert "WAL is missing" in unread
+    assert "n3" in unreachable
+
+
+@pytest.mark.parametrize(
+    ("listed", "gap"),
+    [
+        (report(HEARTBEAT), None),
+        (report(CLIENT_WRITE), "rows of the WAL of n1"),
+        (report(read_error="torn"), "torn"),
+        (replace(report(CLIENT_WRITE), salvage=SalvageResult(True)), None),
+        (replace(report(CLIENT_WRITE), salvage=SalvageResult(False, notes=("no image",))), "no image"),
+        (replace(report(HEARTBEAT), salvage=SalvageResult(False, notes=("no image",))), None),
+    ],
+)
+def test_salvage_has_a_gap_unless_all_rows_of_clients_were_read(listed: LostTransactionReport, gap: str | None) -> None:
+    assert [str(gap) in text for text in find_salvage_gaps(FAILOVER, [listed], [], 2)] == ([True] if gap else [])
+
+
+@pytest.mark.parametrize(
+    ("listed", "is_proved"),
+    [
+        (report(HEARTBEAT, replace(CLIENT_WRITE, client_response=ClientResponse.ROLLED_BACK)), True),
+        (report(replace(CLIENT_WRITE, client_response=ClientResponse.AWAITED_QUORUM)), False),
+        (report(read_error="torn"), False),
+        (replace(report(), duplicate_count=1), False),
+    ],
+)
+def test_only_a_complete_report_proves_that_nothing_was_acknowledged(
+    listed: LostTransactionReport, is_proved: bool
+) -> None:
+    assert is_proved_unacknowledged(listed) is is_proved
+
+
+def test_assessment_of_one_failover_ignores_the_reports_of_others() -> None:
+    events = [*FAILOVER, opened(3, QUORUM), serving(3, "n3")]
+    reports = [report(CLIENT_WRITE), report(node="n2", timeline=2, epoch=3)]
+    assert [assess_losses(events, reports, [], 3, only_epochs={n}).nothing_lost for n in (2, 3)] == [False, True]
+
+
+def test_every_epoch_that_superseded_a_commit_must_have_required_a_quorum() -> None:
+    assert not was_synchronous(report(CLIENT_WRITE, epoch=3), [opened(2, ASYNC), opened(3, QUORUM)])
+
+
+def test_numbers_before_the_first_epoch_are_skipped() -> None:
+    assert find_skipped_epochs([n1_event("cluster.created", 3)]) == {1, 2}
+    assert assess_losses([n1_event("cluster.created", 1)], [], [], 1, only_epochs={1}).nothing_lost
 
 
 def list_xids(*reports: LostTransactionReport) -> list[list[int]]:
@@ -221,6 +282,15 @@ def test_incomplete_report_with_most_complete_rows_is_preferred() -> None:
     worse = replace(report(CLIENT_WRITE), salvage=SalvageResult(False, rows=9, incomplete_rows=8))
     better = replace(report(CLIENT_WRITE, node="n2"), salvage=SalvageResult(False, rows=8, incomplete_rows=1))
     assert list_xids(report(CLIENT_WRITE, node="n3"), worse, better) == [[], [], [7]]
+
+
+def test_report_with_salvaged_rows_is_preferred_even_if_none_is_complete() -> None:
+    salvaged = replace(report(CLIENT_WRITE, node="n2"), salvage=SalvageResult(False))
+    assert list_xids(report(CLIENT_WRITE), salvaged) == [[], [7]]
+
+
+def test_prepared_transaction_without_a_commit_is_kept() -> None:
+    assert list_xids(report(replace(CLIENT_WRITE, prepared_gid="p"))) == [[7]]
 
 
 def test_commit_prepared_supersedes_prepare_on_standby() -> None:
