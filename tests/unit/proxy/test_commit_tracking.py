@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -9,9 +10,12 @@ import pytest
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
-from holdfast.proxy.endpoint.token_source import TokenSource
+from holdfast.proxy.protocol.commit_tracking import EMIT_TOKEN_SQL
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import CommitToken
+from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY, Hazards
 from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.commit_tracking import is_committing, may_have_untracked_effects
 from tests.support.proxy.session_harness import SessionHarness
 
 TEXTS = (
@@ -255,16 +259,6 @@ async def test_resolved_commit_that_pins_the_session_ends_it() -> None:
     assert output.endswith(READY)
 
 
-def test_token_from_before_a_crash_is_no_lower_bound_for_new_connections() -> None:
-    source = TokenSource()
-    source.record_token_row(1, b"\0\0\0\x08" + (900).to_bytes(8, "big"), 10.0)
-    assert source.issue_token("token", 1, 7, 5.0)[2] == 900
-    assert source.issue_token("token", 1, 8, 20.0)[2] == 0  # opened after the crash
-    source.record_token_row(1, b"\0\0\0\x08" + (200).to_bytes(8, "big"), 30.0)
-    source.record_token_row(1, b"\0\0\0\x08" + (950).to_bytes(8, "big"), 11.0)  # read late from an old connection
-    assert source.issue_token("token", 1, 8, 20.0)[2] == 200
-
-
 async def test_commit_with_a_named_parse_can_leave_the_fast_path() -> None:
     harness = SessionHarness("session", fast=True, tracking=True)
     try:
@@ -298,36 +292,162 @@ async def test_batch_whose_sync_was_discarded_does_not_affect_the_next() -> None
         harness.close()
 
 
-def build_token_source(latency_s: float) -> TokenSource:
-    """Return a source that has seen a commit every second until the time 200."""
-    source = TokenSource()
-    for sent_s in range(100, 200):
-        source.record_commit(sent_s, sent_s + latency_s)
-    assert source.last_commit_s == pytest.approx(199 + latency_s)
-    return source
+INSERT = "insert into t values (1)"
+WRITTEN = ["begin", INSERT]
+PREPARED_COMMIT = parsed(b"s1", b"commit") + m.SYNC_MESSAGE
+FLUSH = m.message(m.FLUSH)
+Request = str | bytes
+"""The text of a simple query, or messages."""
 
 
-def test_responses_that_are_read_late_do_not_delay_the_last_commit() -> None:
-    source = build_token_source(0.002)
-    for _ in range(4):
-        source.record_commit(200, 200.3)
-    assert 200 < source.last_commit_s < 200.03
+def batch(*texts: str, end: bytes = m.SYNC_MESSAGE) -> bytes:
+    return b"".join(parsed(b"", text.encode()) + executed(b"") for text in texts) + end
 
 
-def test_slow_statement_counts_near_its_end() -> None:
-    source = build_token_source(0.002)
-    source.record_commit(200, 230)
-    assert source.last_commit_s == 229.5
+def exchange(harness: SessionHarness, *requests: Request, percent: int = 100) -> bytes:
+    """Send each request and deliver ``percent`` of its response. Return what the client has received meanwhile."""
+    start = len(harness.sink.written)
+    for request in requests:
+        harness.send(m.query(request) if isinstance(request, str) else request, 0)
+        harness.observe()
+        harness.answer(percent)
+    return bytes(harness.sink.written[start:])
 
 
-def test_last_commit_follows_a_latency_that_has_grown() -> None:
-    source = build_token_source(0.002)
-    for sent_s in range(200, 225):
-        source.record_commit(sent_s, sent_s + 0.5)
-    assert source.last_commit_s == pytest.approx(224.5)
+def observe_token(harness: SessionHarness, request: Request) -> str | None:
+    """Send a request, and return the form of the token with which its commit could be resolved."""
+    start = len(harness.backends[0].sink.written)
+    exchange(harness, request, percent=0)
+    harness.fall_back()
+    sent = harness.backends[0].sink.written[start:]
+    token = classify_connection_loss(harness.session.exchange.queue).token
+    if token is None:
+        return None
+    assert sent.count(b'["token-') == sent.count(token.text.encode()) == 1
+    return "conditional" if EMIT_TOKEN_SQL in sent else "forced" if b"pg_logical_emit_message" in sent else "call"
 
 
-def test_token_does_not_reveal_its_neighbors() -> None:
-    source = TokenSource()
-    numbers = [int(source.issue_token("token", 1, 7, 0.0)[0].split(b"-")[1], 16) for _ in range(4)]
-    assert max(numbers) - min(numbers) > 2**40
+@pytest.mark.parametrize("fast", [False, True], ids=["general", "fast"])
+@pytest.mark.parametrize(
+    ("earlier", "request_", "form"),
+    [
+        (WRITTEN, "commit", "call"),
+        (WRITTEN, batch("commit"), "call"),
+        ([PREPARED_COMMIT, *WRITTEN], executed(b"s1") + m.SYNC_MESSAGE, "call"),
+        (WRITTEN, batch("select 1", "commit"), "forced"),
+        (["begin", "select f()"], "commit", "conditional"),
+        (["begin", "select f()"], batch("commit"), "conditional"),
+        (["begin"], batch(INSERT, "commit"), "conditional"),
+        (["begin"], batch("set x = 1", "commit"), "conditional"),
+        (["begin"], batch("notify jobs", "select 1", "commit"), "forced"),
+        (["begin", "select 1"], "commit", None),
+        (["begin", "select 1"], batch("commit"), None),
+        (["begin", "select f()"], "select f()", None),
+        ([*WRITTEN, "select 1/0"], "commit", None),
+        (WRITTEN, "commit and chain", None),
+        (WRITTEN, batch("commit", INSERT), None),
+        (WRITTEN, batch("rollback", INSERT, "commit"), None),
+        (["listen jobs", *WRITTEN], "commit", None),
+        ([], INSERT, "conditional"),
+        ([], batch(INSERT, INSERT), "conditional"),
+        ([], batch("insert into t values ($1)"), "conditional"),
+        ([], "insert into t values (pg_notify('jobs', ''))", "forced"),
+        ([], batch(INSERT, "insert into t values (pg_notify('jobs', ''))"), "forced"),
+        ([], "insert into t values ($1)", None),
+        ([], batch(INSERT, "call p()"), None),
+        ([], batch(INSERT, end=m.query(INSERT)), None),
+        ([], batch(INSERT, "commit"), None),
+        (["listen jobs"], INSERT, None),
+    ],
+)
+async def test_commit_gets_the_cheapest_token_that_covers_all_of_its_work(
+    earlier: list[Request], request_: Request, form: str | None, fast: bool
+) -> None:
+    with closing(SessionHarness("session", fast=fast, tracking=True)) as harness:
+        exchange(harness, *earlier)
+        assert observe_token(harness, request_) == form
+
+
+@pytest.mark.parametrize(
+    ("earlier", "request_"),
+    [
+        (["begin", "select 1"], "commit"),
+        (["begin", "select f()"], "select f()"),
+        ([*WRITTEN, "select 1/0"], "commit"),
+        (WRITTEN, "select 1"),
+        (WRITTEN, PREPARED_COMMIT),
+        (WRITTEN, batch("select 1/0", "set x = 1")),
+        (WRITTEN, m.query("select 1") + m.query("commit")),
+        (WRITTEN, m.query("select 1") + batch("commit")),
+        (WRITTEN, batch("select 1") + batch("commit")),
+        ([*WRITTEN, batch("select 1/0", end=FLUSH)], batch("commit")),
+        ([], m.query("select 1") + batch(INSERT)),
+        ([], m.SYNC_MESSAGE),
+    ],
+)
+async def test_no_token_is_written_unless_the_next_commit_is_known(earlier: list[Request], request_: Request) -> None:
+    with closing(SessionHarness("session", fast=False, tracking=True)) as harness:
+        exchange(harness, *earlier, request_)
+        assert b'["token-' not in harness.backends[0].sink.written
+
+
+async def test_commit_is_not_tracked_if_the_server_forbids_tokens() -> None:
+    with closing(SessionHarness("session", fast=False, tracking=True)) as harness:
+        harness.backends[0].connection.backend_state.token_argument_count = 0
+        exchange(harness, *WRITTEN)
+        assert observe_token(harness, "commit") is None
+
+
+@pytest.mark.parametrize(
+    ("earlier", "request_", "expected"),
+    [
+        (WRITTEN, "commit", True),
+        (WRITTEN, batch("select 1", "commit"), False),
+        (["begin", "select f()"], "commit", True),
+        (["begin", "select f()"], batch("commit"), True),
+        (["begin"], "commit", True),
+        (["begin"], batch("commit"), True),
+        (WRITTEN, "select 1", False),
+        (WRITTEN, m.SYNC_MESSAGE, False),
+        (WRITTEN, b"", False),
+        ([], INSERT, False),
+        ([batch(INSERT, end=FLUSH)], m.SYNC_MESSAGE, True),
+    ],
+)
+async def test_session_is_committing_only_if_nothing_else_executes_first(
+    earlier: list[Request], request_: Request, expected: bool
+) -> None:
+    with closing(SessionHarness("session", fast=False, tracking=True)) as harness:
+        exchange(harness, *earlier)
+        exchange(harness, request_, percent=0)
+        assert is_committing(harness.session.exchange) is expected
+
+
+@pytest.mark.parametrize(
+    ("earlier", "request_", "expected"),
+    [
+        (["begin", "select f()"], "commit", False),
+        ([*WRITTEN, "select remote()"], "commit", True),
+        (["begin", "select notifying()"], "commit", True),
+        (["begin"], "select notifying()", True),
+        ([*WRITTEN, "select notifying()"], "commit", False),
+        ([], "select notifying()", False),
+        ([], "insert into t values (notifying())", False),
+    ],
+)
+async def test_absent_token_proves_nothing_after_a_remote_write_or_a_notification_without_xid(
+    earlier: list[Request], request_: Request, expected: bool
+) -> None:
+    with closing(SessionHarness("session", fast=False, tracking=True)) as harness:
+        untracked = Hazards({b"remote(": WRITES_REMOTELY, b"notifying(": NOTIFIES})
+        harness.session.link.catalog.hazards = Hazards({}, untracked=untracked)
+        exchange(harness, *earlier)
+        exchange(harness, request_, percent=0)
+        assert may_have_untracked_effects(harness.session.exchange, harness.session.links) is expected
+
+
+@pytest.mark.parametrize(("earlier", "request_"), [(WRITTEN, "commit"), ([], INSERT)])
+async def test_resolved_simple_query_drops_the_unnamed_statement(earlier: list[str], request_: str) -> None:
+    requests = [*map(m.query, earlier), parsed(b"", b"select 1") + m.SYNC_MESSAGE, m.query(request_)]
+    _, harness = await lose(requests, 0 if earlier else 95, TransactionOutcome.COMMITTED)
+    assert not harness.session.exchange.state.prepared
