@@ -457,9 +457,11 @@ class ConfigWriter:
 
     def _ensure_include(self) -> None:
         path = self._layout.data_dir / "postgresql.conf"
-        lines = path.read_text().splitlines() if path_exists(path) else []
-        kept = [line for line in lines if not _INCLUDE_LINE.match(line)]
-        write_if_changed(path, "\n".join([*kept, f"include '{CONF_FILE}'", ""]), self._layout.owner)
+        content = path.read_bytes() if path_exists(path) else b""  # it can have any encoding
+        kept = [line for line in content.splitlines() if not _INCLUDE_LINE.match(line.decode(errors="replace"))]
+        desired = b"\n".join([*kept, f"include '{CONF_FILE}'".encode(), b""])
+        if content != desired:
+            write_atomically(path, desired, self._layout.owner)
 
 
 def get_slot_name(node: str) -> str:
@@ -552,13 +554,13 @@ def read_secret(path: Path, setting: str) -> str:
 def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]:
     """Remove the settings that Holdfast manages from `postgresql.auto.conf`, and return their names."""
     try:
-        lines = auto_conf.read_text().splitlines()
+        lines = auto_conf.read_bytes().splitlines()  # ALTER SYSTEM writes in the encoding of its database
     except FileNotFoundError:
         return []
     kept = []
     removed = []
     for line in lines:
-        match = _SETTING_LINE.match(line)
+        match = _SETTING_LINE.match(line.decode(errors="replace"))
         # Logical replication slots keep a server from starting without this value.
         is_logical = match and (match[1].lower(), match[2].strip("'").lower()) == ("wal_level", "logical")
         if match and match[1].lower() in STRIPPED_SETTINGS and not is_logical:
@@ -566,7 +568,7 @@ def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]
         else:
             kept.append(line)
     if removed:
-        write_atomically(auto_conf, "\n".join([*kept, ""]), layout.owner)
+        write_atomically(auto_conf, b"\n".join([*kept, b""]), layout.owner)
     return removed
 
 

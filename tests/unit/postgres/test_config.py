@@ -140,6 +140,18 @@ def test_strip_managed_settings_keeps_user_settings(tmp_path: Path) -> None:
     assert "synchronous_commit" in STRIPPED_SETTINGS
 
 
+@pytest.mark.parametrize("text", ["Zürich".encode("latin-1"), "a\u2028b\fc".encode()], ids=["latin-1", "separators"])
+def test_lines_of_the_operator_are_kept_byte_for_byte(tmp_path: Path, text: bytes) -> None:
+    """PostgreSQL assumes no encoding for its files, and ALTER SYSTEM writes in that of the current database."""
+    writer = make_writer(tmp_path)
+    line = b"app.site = '" + text + b"'\n"
+    main, auto = (tmp_path / "data" / name for name in ("postgresql.conf", "postgresql.auto.conf"))
+    main.write_bytes(line)
+    auto.write_bytes(line + b"fsync = 'off'\n")
+    writer.write(RuntimeConfig())
+    assert (main.read_bytes(), auto.read_bytes()) == (line + b"include 'holdfast.conf'\n", line)
+
+
 def test_hba_lists_managed_rules_before_user_rules(tmp_path: Path) -> None:
     writer = make_writer(tmp_path, hba=("host all all 10.0.0.0/8 scram-sha-256",))
     writer.peer_addresses = ("10.1.2.3", "fd00::1", "db.example", "10.9.0.0/16")
