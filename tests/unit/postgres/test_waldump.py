@@ -2,11 +2,11 @@
 
 import pytest
 
-from holdfast.accounting.token_queries import parse_committed_xids
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.commit_token import TokenMessage
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts
 from holdfast.core.model.lsn import Lsn
+from holdfast.postgres.wal.heap_records import TupleLocation, is_catalog, parse_tuple_locations
 from holdfast.postgres.wal.waldump import DivergentWalParser, LookBack, parse_application_token, parse_commit_marker
 
 T = "1663/5/16384"
@@ -112,14 +112,6 @@ def test_prepared_transaction_is_listed_once_with_final_state() -> None:
     )
 
 
-def test_internal_transactions_are_recognized() -> None:
-    own = LostTransaction(7, Lsn(1), "", relations={"postgres.holdfast.heartbeat": TupleCounts(updated=1)})
-    assert own.is_internal
-    assert LostTransaction(7, Lsn(1), "").is_internal
-    assert not LostTransaction(7, Lsn(1), "", relations={"app.public.t": TupleCounts(inserted=1)}).is_internal
-    assert not LostTransaction(7, Lsn(1), "", relations={T: TupleCounts(inserted=1)}).is_internal
-
-
 def running(lsn: str, next_xid: int) -> str:
     return record("Standby", 0, lsn, f"RUNNING_XACTS nextXid {next_xid} latestCompletedXid 6 oldestRunningXid 7", None)
 
@@ -188,11 +180,6 @@ def test_commit_marker_identifies_client() -> None:
     assert parse_commit_marker(commit(700, "0/100")) is None
 
 
-def test_committed_xids_include_subtransactions() -> None:
-    assert parse_committed_xids(commit(700, "0/100", "; subxacts: 701 702; inval msgs: catcache 80")) == (700, 701, 702)
-    assert parse_committed_xids(record("Transaction", 700, "0/100", "ABORT 2026-11-21 11:06:53 UTC", None)) == ()
-
-
 @pytest.mark.parametrize("xid", [8, 2**32 - 2])
 def test_look_back_keeps_every_write_of_lost_transactions_and_skips_others(xid: int) -> None:
     later = (xid + 10) % 2**32
@@ -209,3 +196,62 @@ def test_look_back_keeps_every_write_of_lost_transactions_and_skips_others(xid: 
     parser.feed_batch([ended])
     assert parser.list_transactions() == parse_lost(*earlier, ended)
     assert [write.xid for write in parser.writes] == [xid, later]
+
+
+@pytest.mark.parametrize(
+    ("desc", "locations"),
+    [
+        ("INSERT off: 2, flags: 0x00", [(None, (5, 2))]),
+        ("DELETE off 3 flags 0x00", [((5, 3), None)]),
+        ("HOT_UPDATE off 1 xmax 727 flags 0x20 ; new off 4 xmax 0", [((5, 1), (5, 4))]),
+        (f"UPDATE old_xmax: 7, old_off: 1, new_xmax: 0, new_off: 4, blkref #1: rel {T} blk 3", [((3, 1), (5, 4))]),
+        ("MULTI_INSERT ntuples: 2, flags: 0x02, offsets: [6, 8]", [(None, (5, 6)), (None, (5, 8))]),
+        ("MULTI_INSERT+INIT 2 tuples flags 0x02", [(None, (5, 1)), (None, (5, 2))]),
+        ("MULTI_INSERT 2 tuples flags 0x02", [(None, (5, 0))] * 2),
+        *((desc, []) for desc in ("MULTI_INSERT+INIT ?", "LOCK off 1 ; new off 4", "INSERT ?", "DELETE ?", "UPDATE ?")),
+    ],
+)
+def test_old_and_new_locations_of_tuples_are_parsed(
+    desc: str, locations: list[tuple[tuple[int, int] | None, ...]]
+) -> None:
+    operation = desc.partition(" ")[0].removesuffix("+INIT")
+    found = parse_tuple_locations(operation, f"{desc}, blkref #0: rel {T} blk 5, blkref #0: rel {T} fork vm blk 9")
+    assert list(found) == [tuple(place and TupleLocation(T, *place) for place in pair) for pair in locations]
+    assert not list(parse_tuple_locations(operation, desc))
+
+
+def test_catalogs_have_filenodes_below_16384() -> None:
+    assert (is_catalog("20000/20000/16383"), is_catalog(T)) == (True, False)
+
+
+def test_positions_sequences_and_xids_around_the_divergence_point_are_collected() -> None:
+    parser = DivergentWalParser(Lsn(0x100), lost_xids={7})
+    checkpoint = record("XLOG", 0, "0/10", "CHECKPOINT_ONLINE redo 0/8; xid 0:5; oid 9", None)
+    sequence = record("Sequence", 7, "0/30", "LOG", "1/2/3")
+    parser.feed_batch([checkpoint, "other text", running("0/20", 7), sequence])
+    assert (parser.first_seen_xid, parser.first_new_xid) == (5, 8)
+    parser.feed_batch(
+        [record("Heap", 11, "0/40", "INSERT off 1"), record("Standby", 9, "0/50", "LOCK xid 9"), running("0/60", 13)]
+    )
+    parser.feed_batch(
+        [record("Sequence", 13, "0/100", "LOG"), commit(7, "0/110"), running("0/120", 20), commit(13, "0/130")]
+    )
+    assert (parser.first_new_xid, parser.next_xid, parser.lock_lsns, parser.sequences) == (12, 20, [0x50], {T})
+    assert (parser.previous_record, parser.next_record) == ({0x110: 0x100, 0x130: 0x120}, {0x110: 0x120})
+    assert (parser.writes, [t.is_partial for t in parser.list_transactions()]) == ([], [False, False])
+
+
+def test_mark_of_holdfast_hides_only_writes_to_shared_catalogs() -> None:
+    writes = [record("Heap", 7, "0/110", "INSERT off 1", relation) for relation in (T, T, "1664/0/1260")]
+    (lost,) = parse_lost(*writes, message(7, "0/118", "", prefix="heartbeat.holdfast"), commit(7, "0/120"))
+    assert lost.relations == {T: TupleCounts(inserted=2)}
+
+
+def test_counts_of_subtransactions_are_added_and_those_of_aborted_ones_are_not() -> None:
+    descriptions = ("INSERT off 1", "UPDATE off 1", "DELETE off 1", "LOCK off 1")
+    writes = [record("Heap", xid, "0/110", desc) for xid in (0, 7, 8, 9) for desc in descriptions]
+    aborted = record("Transaction", 10, "0/118", "ABORT 2026-11-21 11:06:53.0 UTC; subxacts: 9", None)
+    prepared = prepare(7, "g") + "; subxacts: 8 9"
+    ended = record("Transaction", 0, "0/130", "COMMIT_PREPARED 7: 2026-11-21 11:06:53.0 UTC", None)
+    (lost,) = parse_lost(*writes, aborted, prepared, ended)
+    assert (lost.subxids, lost.relations) == ((8, 9), {T: TupleCounts(2, 2, 2)})

@@ -88,11 +88,11 @@ def test_tracking_needs_the_policy_and_a_token(is_wanted: bool, tokens: list[str
 
 @in_simulated_time
 async def test_final_outcomes_are_returned_and_counted() -> None:
-    outcomes = [COMMITTED, ABORTED, UNKNOWN, COMMITTED]
+    outcomes = [COMMITTED, ABORTED, UNKNOWN, COMMITTED, COMMITTED]
     agents = Agents(*outcomes)
     assert [await agents.resolve() for _ in outcomes] == outcomes
-    assert agents.queries == [(TokenQuery("a", 1, Lsn(5), 7),)] * 4
-    counts = {"commits": 0, "resolved_committed": 2, "resolved_aborted": 1, "pending_lookups": 0}
+    assert agents.queries == [(TokenQuery("a", 1, Lsn(5), 7),)] * len(outcomes)
+    counts = {"commits": 0, "resolved_committed": 3, "resolved_aborted": 1, "pending_lookups": 0}
     assert agents.tracker.status() == {"enabled": True, **counts}
 
 

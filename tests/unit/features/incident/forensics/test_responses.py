@@ -22,6 +22,7 @@ from tests.unit.accounting.test_loss_proof import (
     ASYNC,
     CLIENT_WRITE,
     FAILOVER,
+    QUORUM,
     SERVING,
     UNLOGGED,
     WEAKENED,
@@ -77,6 +78,11 @@ def classify(events: list[Event], *lost: LostTransaction) -> list[str]:
         ([*FAILOVER, replace(WEAKENED, detail={"user": "batch"})], TRACKED, "awaited_quorum"),
         ([*ASYNC_FAILOVER, opened(3, None)], TRACKED, "not_recorded"),
         ([], UNTRACKED, "not_recorded"),
+        ([SERVING, opened(2, None), serving(2, "n2")], TRACKED, "possibly_committed"),
+        ([SERVING, opened(2, QUORUM)], TRACKED, "not_recorded"),
+        ([*FAILOVER, replace(WEAKENED, epoch=2, detail={"user": "shop"})], TRACKED, "awaited_quorum"),
+        ([*FAILOVER, Event(3, "n2", "region.demoted", 2)], TRACKED, "awaited_quorum"),
+        ([Event(0, "n1", "agent.started", 0), *ASYNC_FAILOVER[1:]], TRACKED, "not_recorded"),
         ([*ASYNC_FAILOVER[1:], UNLOGGED], TRACKED, "not_recorded"),
         (ASYNC_FAILOVER, replace(TRACKED, commit_token=None), "not_recorded"),
         ([*FAILOVER, replace(interrupted(), detail={"commit_epoch": 1, "tokens": 1})], UNTRACKED, "not_recorded"),
@@ -89,8 +95,9 @@ def test_commit_without_own_record(events: list[Event], lost: LostTransaction, e
 def test_only_last_commit_of_each_backend_is_in_doubt_after_loss_of_region() -> None:
     second = replace(TRACKED, lsn=Lsn(120), commit_token="ab-2-77")
     other = replace(TRACKED, lsn=Lsn(130), commit_token="ab-3-78")
+    restarted = replace(TRACKED, lsn=Lsn(140), commit_token="cd-4-78")
     events = [SERVING, Event(3, "n1", "region.fenced", 1), serving(5, "n1")]
-    assert classify(events, TRACKED, second, other) == ["possibly_committed", "not_recorded", "not_recorded"]
+    assert classify(events, TRACKED, second, other, restarted) == ["possibly_committed", *["not_recorded"] * 3]
 
 
 def test_recorded_responses_prove_that_nothing_acknowledged_was_lost() -> None:
