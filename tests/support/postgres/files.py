@@ -2,6 +2,7 @@
 
 import struct
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,9 +39,7 @@ def pack_control(state: int, checkpoint: int = 0, redo: int = 0, timeline: int =
 
 
 def build_control(**changes: Any) -> ControlFile:
-    fields = {"state": "in production", "timeline": 1, "checkpoint": Lsn(0), "redo": Lsn(0)}
-    fields |= {"min_recovery_timeline": 0, "min_recovery_lsn": Lsn(0), "segment_bytes": SEGMENT_BYTES}
-    return ControlFile(**(fields | {"logs_hint_bits": True} | changes))
+    return replace(ControlFile("in production", 1, Lsn(0), Lsn(0), 0, Lsn(0), SEGMENT_BYTES, True), **changes)
 
 
 def name_segment(timeline: int, number: int) -> str:

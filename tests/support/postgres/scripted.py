@@ -17,7 +17,7 @@ from holdfast.postgres.config import BARRIER
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import ProbeRole
-from tests.support.postgres.files import IN_PRODUCTION, SEGMENT_BYTES, name_segment, pack_control, write_tree
+from tests.support.postgres.files import IN_PRODUCTION, SEGMENT_BYTES, Tree, name_segment, pack_control, write_tree
 
 Rows = list[tuple[Any, ...]]
 Answer = Rows | BaseException | Callable[..., Rows]
@@ -86,12 +86,12 @@ class ScriptedServer(Server):
         self.probe_role = ProbeRole()
         self.database = ""
         """The database of the session that has sent the last statement."""
-        data = {"PG_VERSION": "17", "global/pg_control": pack_control(IN_PRODUCTION), "pg_tblspc/": ""}
+        data: Tree = {"PG_VERSION": "17", "global/pg_control": pack_control(IN_PRODUCTION), "pg_tblspc/": ""}
         write_tree(directory / "data", {**data, f"pg_wal/{name_segment(1, 1)}": "", "pg_wal/archive_status/": ""})
         write_tree(directory, {"secret": "password", "data.holdfast/log/": ""})
         settings = PostgresSettings(
             data_dir=directory / "data",
-            socket_dir=Path("/nowhere"),
+            socket_dir=Path("/"),
             port=5432,
             superuser_password_file=directory / "secret",
             replication_password_file=directory / "secret",

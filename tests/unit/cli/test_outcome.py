@@ -20,7 +20,7 @@ LOST = OutcomeResult(8123, 3, TransactionOutcome.LOST, "lost.listed", "the reaso
 
 @pytest.fixture(autouse=True)
 def cluster(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    client = SimpleNamespace(
+    client: SimpleNamespace = SimpleNamespace(
         fetch_outcome=AsyncMock(return_value=LOST),
         read_cluster_state=AsyncMock(return_value=make_state()),
         agent_client=lambda node: {"n1": client}[node],

@@ -39,10 +39,8 @@ def pack_map(*pairs: int) -> bytes:
 
 
 def build_database(directory: str, *rows: bytes) -> Tree:
-    return {
-        f"{directory}/{n}": v
-        for n, v in {"PG_VERSION": "", "pg_filenode.map": pack_map(1, 2, 1259, 50), "50": pack_page(*rows)}.items()
-    }
+    files = {"PG_VERSION": b"", "pg_filenode.map": pack_map(1, 2, 1259, 50), "50": pack_page(*rows)}
+    return {f"{directory}/{name}": content for name, content in files.items()}
 
 
 CLUSTER: Tree = {

@@ -168,7 +168,7 @@ class Host:
         backend = crashes._sample_memory(
             1, lambda: self._round < rounds, lambda sizes: self.scans.append(self._round), self._sleep
         )
-        return backend and backend.memory_bytes
+        return None if backend is None else backend.memory_bytes
 
 
 @pytest.mark.parametrize(

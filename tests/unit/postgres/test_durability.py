@@ -178,7 +178,8 @@ async def test_database_that_cannot_be_scanned_keeps_its_findings_and_is_reporte
     finding = Finding("durability_opt_out", Severity.WARNING, "a function")
     monkeypatch.setattr(FunctionScanner, "scan", AsyncMock(return_value=[finding]))
     server.answers[DATABASES] = [("app",)]
+    answers: list[Answer] = [[], PostgresError(), PostgresError()]
     for _ in range(2):
-        assert [await list_codes(answer) for answer in ([], PostgresError(), PostgresError())] == [[finding.code]] * 3
+        assert [await list_codes(answer) for answer in answers] == [[finding.code]] * 3
     server.answers[UNLOGGED_FILES] = [(1,)]
     assert await list_codes(PostgresError()) == [finding.code, NOT_EXAMINED, UNLOGGED_TABLES]

@@ -57,7 +57,6 @@ class Source:
         self.layout.set_incarnation(N1.incarnation)
         write_tree(self.layout.data_dir, {"notes": "own"})
         monkeypatch.setattr(server.instance, "kill_processes", AsyncMock())
-        monkeypatch.setattr(type(self.layout), "prepare", lambda layout: None)
         monkeypatch.setattr(rejoin, "connect", self._connect)
         monkeypatch.setattr(rejoin, "run_program", self._run)
         monkeypatch.setattr(rejoin, "read_control", AsyncMock(side_effect=lambda *arguments: self.control))
@@ -328,7 +327,10 @@ async def test_copy_beside_a_running_server_stops_before_it_fills_the_volume(
 
 
 async def test_demands_of_a_clone_are_added_up_by_file_system(source: Source, tmp_path: Path) -> None:
-    source.server.answers |= {"AS limits": [("max_wal_senders", 3)], "AS relations": [("", 1000), (f"{tmp_path}/new", 10)]}
+    source.server.answers |= {
+        "AS limits": [("max_wal_senders", 3)],
+        "AS relations": [("", 1000), (f"{tmp_path}/new", 10)],
+    }
     demand = VolumeDemand(str(source.layout.agent_dir), 1100 + 11 + 128 * MB, 64 * MB)
     assert await source.server.measure_clone(UPSTREAM) == CloneResources({"max_wal_senders": 3}, (demand,))
 
@@ -341,3 +343,16 @@ async def test_upstream_needs_a_free_slot_only_on_request(source: Source, answer
     await source.server.check_upstream(UPSTREAM, needs_slot=False)
     with pytest.raises(PostgresError, match=fact) if fact else contextlib.nullcontext():
         await source.server.check_upstream(UPSTREAM, needs_slot=True)
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+async def test_tablespace_on_storage_that_the_source_uses_is_refused(
+    source: Source, tmp_path: Path, is_shared: bool
+) -> None:
+    source.server.answers |= {
+        TABLESPACES: [("9", f"{tmp_path}/space")],
+        "pg_stat_file(%s": [(4096 if is_shared else None,)],
+    }
+    with pytest.raises(HostEnvironmentError, match="/space") if is_shared else contextlib.nullcontext():
+        await source.server.rewind(UPSTREAM, DIVERGED, source.report)
+    assert (source.describe(), list((tmp_path / "space").iterdir())) == ("unchanged" if is_shared else "rewound", [])

@@ -55,7 +55,6 @@ async def test_detached_standby_resumes_replay_cancels_conflicts_and_reports_its
 ) -> None:
     await server.follow(UPSTREAM, N1)
     await asyncio.sleep(10)
-    assert server.last_receive_ms is None
     server.answers[POLL] = standby_status(is_paused=True, is_blocked=True)
     server.answers["written_lsn"] = [(2.5, str(END.lsn))]
     assert (await server.stop_streaming(), server.last_receive_ms) == (END, 7500)

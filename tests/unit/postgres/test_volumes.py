@@ -18,7 +18,7 @@ from holdfast.postgres import mounts, volumes
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout
 from holdfast.postgres.volumes import Volumes, find_volumes, get_staging_dir, record_volumes
 from holdfast.system.account import OsUser
-from tests.support.postgres.files import SHUT_DOWN, name_segment, pack_control, read_tree, write_tree
+from tests.support.postgres.files import SHUT_DOWN, Tree, name_segment, pack_control, read_tree, write_tree
 
 SEGMENT = name_segment(1, 1)
 
@@ -38,7 +38,12 @@ def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> set[Path]:
 @pytest.fixture
 def linked(layout: InstanceLayout, tmp_path: Path) -> Volumes:
     """Create a server of version 17 with a WAL directory, a tablespace, and files of the operator in each."""
-    data = {"PG_VERSION": "17", "global/pg_control": pack_control(SHUT_DOWN), "base/old": "", "pg_hba.conf": "old"}
+    data: Tree = {
+        "PG_VERSION": "17",
+        "global/pg_control": pack_control(SHUT_DOWN),
+        "base/old": "",
+        "pg_hba.conf": "old",
+    }
     write_tree(layout.data_dir, {**data, "pg_ident.conf": "old", "notes": "own"})
     write_tree(layout.data_dir, {"pg_wal": tmp_path / "wal", "pg_tblspc/9": tmp_path / "space"})
     write_tree(tmp_path / "wal", {SEGMENT: struct.pack("=24xQ", 7), "archive_status/": "", "notes": "own"})
