@@ -21,6 +21,7 @@ from holdfast.postgres.config import (
     get_slot_name,
     get_slot_node,
     parse_upstream_address,
+    read_secret,
     read_settings,
     strip_managed_settings,
 )
@@ -150,6 +151,31 @@ def test_lines_of_the_operator_are_kept_byte_for_byte(tmp_path: Path, text: byte
     auto.write_bytes(line + b"fsync = 'off'\n")
     writer.write(RuntimeConfig())
     assert (main.read_bytes(), auto.read_bytes()) == (line + b"include 'holdfast.conf'\n", line)
+
+
+@pytest.mark.parametrize(("line", "is_kept"), [("wal_level = 'LOGICAL'", True), ("wal_level = 'minimal'", False)])
+def test_alter_system_may_only_raise_the_wal_level(layout: InstanceLayout, line: str, is_kept: bool) -> None:
+    (auto := layout.data_dir / "postgresql.auto.conf").write_text(line)
+    assert strip_managed_settings(auto, layout) == ([] if is_kept else ["wal_level"])
+
+
+def test_restored_hba_keeps_a_rule_of_the_operator_that_equals_a_managed_one(tmp_path: Path) -> None:
+    rule = "local replication holdfast_replication scram-sha-256"
+    writer = make_writer(tmp_path, hba=(rule,))
+    (path := tmp_path / "data" / "pg_hba.conf").write_text(f"local all all reject\n{writer.render_hba()}")
+    writer.restore_managed_hba()
+    assert [line for line in path.read_text().splitlines() if line == rule or "reject" in line] == [
+        rule,
+        "local all all reject",
+        rule,
+    ]
+
+
+@pytest.mark.parametrize("content", [b"", b"\nsecond line", b"\xff", b"$ANSIBLE_VAULT;1.1;AES256"])
+def test_file_without_a_usable_password_is_rejected(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "secret").write_bytes(content)
+    with pytest.raises(ConfigurationError, match="the_setting"):
+        read_secret(tmp_path / "secret", "the_setting")
 
 
 def test_hba_lists_managed_rules_before_user_rules(tmp_path: Path) -> None:

@@ -2,15 +2,22 @@
 
 import asyncio
 import json
+import os
+import select
+import socket
+import struct
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
+import psutil
 import pytest
 
-from holdfast.postgres.lease_watchdog import LeaseWatchdog
+from holdfast.postgres import lease_watchdog
+from holdfast.postgres.lease_watchdog import KillDeadline, LeaseWatchdog
 
 LEASE_MS = 1500
 TIMEOUT_MS = 20_000
@@ -65,3 +72,55 @@ async def test_started_watchdog_has_no_deadline_until_it_is_armed_and_explains_t
     record = json.loads(capfd.readouterr().err)
     assert record["timestamp"].endswith("Z")
     assert "leader_lease_ms" in record["hint"]
+
+
+def arm(deadline_ms: int, started_at: float = 5.0) -> bytes:
+    return KillDeadline(7, started_at, deadline_ms, "lease").to_json()
+
+
+STRANGER = 54321
+
+
+@pytest.mark.parametrize(
+    ("requests", "server_exit_ms", "end_ms", "is_killed"),
+    [
+        ([], None, 10_250, False),
+        ([(0, arm(1100), 0)], None, 1100, True),
+        ([(0, arm(0), 0)], None, 0, True),
+        ([(0, arm(1100), 0), (1000, arm(20_100), None)], None, 20_100, True),
+        ([(0, arm(1100), 0), (1000, b"release", None)], None, 1000, False),
+        ([(0, arm(1100), 0), (500, arm(9000), STRANGER), (1000, b"release", STRANGER)], None, 1100, True),
+        ([(0, arm(1100), 0), (250, b"{}", 0), (500, b"[]", 0), (750, b"what", 0)], None, 1100, True),
+        ([(0, arm(1100), 0)], 600, 750, False),
+        ([(0, arm(1100, started_at=4.0), 0)], None, 0, False),  # the PID was reused
+    ],
+)
+def test_watchdog_kills_at_the_last_deadline_that_its_user_or_root_has_set(
+    requests: list[tuple[int, bytes, int | None]],
+    server_exit_ms: int | None,
+    end_ms: int,
+    is_killed: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each request has its time, its text and its sender's user ID, which is None for the watchdog's own."""
+    pending, now_ms = list(requests), 0
+
+    def wait(sockets: list[object], writable: object, failed: object, timeout_s: float) -> tuple[object, ...]:
+        nonlocal now_ms
+        now_ms = min([now_ms + round(1000 * timeout_s), *(at_ms for at_ms, _, _ in pending)])
+        return sockets if pending and pending[0][0] == now_ms else [], [], []
+
+    def receive(*sizes: int) -> tuple[object, ...]:
+        _, text, uid = pending.pop(0)
+        credentials = struct.pack("3i", 99, os.getuid() if uid is None else uid, 98)
+        return text, [(socket.SOL_SOCKET, socket.SCM_CREDENTIALS, credentials)], 0, b"sender"
+
+    child = Mock(kill=Mock(side_effect=psutil.NoSuchProcess(8)))
+    postmaster = Mock(create_time=lambda: 5.0, children=lambda recursive: [child] * recursive)
+    postmaster.is_running = lambda: server_exit_ms is None or now_ms < server_exit_ms
+    monkeypatch.setattr(psutil, "Process", lambda pid: postmaster)
+    monkeypatch.setattr(select, "select", wait)
+    clocks = Mock(monotonic=lambda: now_ms / 1000, clock_gettime_ns=lambda clock: now_ms * 1_000_000)
+    monkeypatch.setattr(lease_watchdog, "time", clocks)
+    assert lease_watchdog._watch(Mock(recvmsg=receive, sendto=Mock(side_effect=OSError))) == 0
+    assert (now_ms, postmaster.kill.called, child.kill.called) == (end_ms, is_killed, is_killed)
