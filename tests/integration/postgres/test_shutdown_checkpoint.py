@@ -1,6 +1,7 @@
 """Reading the end of WAL from the shutdown checkpoint, which must yield either the exact LSN or no result."""
 
 import struct
+from pathlib import Path
 
 import psutil
 import pytest
@@ -39,6 +40,20 @@ async def stop_cleanly(lab: Lab) -> CleanShutdown:
     shutdown = read_clean_shutdown(lab.data_dir("a"))
     assert shutdown is not None
     return shutdown
+
+
+def segment_of(lab: Lab, shutdown: CleanShutdown) -> Path:
+    return (
+        lab.data_dir("a")
+        / "pg_wal"
+        / format_segment_name(shutdown.timeline, shutdown.checkpoint, shutdown.segment_bytes)
+    )
+
+
+def write_at(path: Path, offset: int, data: bytes) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
 
 
 async def test_shutdown_lsn_matches_standby_and_pg_waldump(lab: Lab) -> None:
@@ -83,6 +98,43 @@ async def test_checkpoint_crossing_page_falls_back_to_pg_waldump(lab: Lab) -> No
     restarted = lab.server("a")
     await restarted.start(standby=True)
     assert (await lab.until(restarted, lambda v: v.status is ServerStatus.STANDBY)).position == end
+
+
+async def test_corrupt_checkpoint_record_is_rejected(lab: Lab) -> None:
+    shutdown = await stop_cleanly(lab)
+    segment, offset = segment_of(lab, shutdown), shutdown.checkpoint % shutdown.segment_bytes
+    original = segment.read_bytes()[offset : offset + 64]
+    for at in (0, 4, 8, 16, 17, 20, 26, 34, 60):
+        write_at(segment, offset + at, bytes([original[at] ^ 0x10]))
+        assert read_clean_shutdown(lab.data_dir("a")) is None, at
+        write_at(segment, offset + at, original[at : at + 1])
+    assert read_clean_shutdown(lab.data_dir("a")) == shutdown
+
+
+async def test_checkpoint_followed_by_record_is_rejected(lab: Lab) -> None:
+    """This happens if a starting server is killed before it updates the control file."""
+    shutdown = await stop_cleanly(lab)
+    segment, offset = segment_of(lab, shutdown), shutdown.end % shutdown.segment_bytes
+    write_at(segment, offset, struct.pack("=IIQ", 50, 0, shutdown.checkpoint))
+    assert read_clean_shutdown(lab.data_dir("a")) is None
+    write_at(segment, offset, struct.pack("=IIQ", 50, 0, shutdown.checkpoint - 8))  # stale data in a recycled segment
+    assert read_clean_shutdown(lab.data_dir("a")) == shutdown
+
+
+async def test_missing_or_truncated_files_yield_no_result(lab: Lab) -> None:
+    shutdown = await stop_cleanly(lab)
+    segment, control = segment_of(lab, shutdown), lab.data_dir("a") / "global" / "pg_control"
+    content, control_data = segment.read_bytes(), control.read_bytes()
+    for size in (0, shutdown.segment_bytes - 1, shutdown.checkpoint % shutdown.segment_bytes + 10):
+        segment.write_bytes(content[:size])
+        assert read_clean_shutdown(lab.data_dir("a")) is None
+    segment.unlink()
+    assert read_clean_shutdown(lab.data_dir("a")) is None
+    segment.write_bytes(content)
+    control.write_bytes(control_data[:40])
+    assert read_clean_shutdown(lab.data_dir("a")) is None
+    control.write_bytes(control_data)
+    assert read_clean_shutdown(lab.data_dir("a")) == shutdown
 
 
 async def test_only_cleanly_stopped_primary_has_shutdown_checkpoint(lab: Lab) -> None:
