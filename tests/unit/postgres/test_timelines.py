@@ -176,3 +176,12 @@ def test_wal_diverges_where_the_first_of_the_two_leaves_their_last_common_timeli
 def test_timelines_without_a_common_ancestor_are_an_error() -> None:
     with pytest.raises(PostgresError):
         find_divergence_point(WalPosition(3, Lsn(9)), (TimelineSwitch(2, Lsn(5)),), 7, HISTORY)
+
+
+@pytest.mark.parametrize("name", [b"caf\xe9", "a\u2028b".encode()])
+def test_history_can_name_a_restore_point_in_any_encoding(tmp_path: Path, name: bytes) -> None:
+    (tmp_path / "00000002.history").write_bytes(b'1\t0/3000000\tat restore point "' + name + b'"\n')
+    expected = (TimelineSwitch(1, Lsn(0x3000000)),)
+    assert read_history(tmp_path, 2) == expected
+    assert parse_history(read_newest_history(tmp_path)[1]) == expected
+    assert write_placeholders(tmp_path, 4, None, archived=False) == [3]

@@ -163,8 +163,10 @@ async def _apply_settings(server: RunningServer, plain: dict[str, str], copies: 
         for target, source in copies.items():
             write_durably(target, source.read_bytes(), layout.owner)
         path = layout.data_dir / "postgresql.conf"
-        text = path.read_text().partition(f"# {_TITLE}\n")[0].replace(f"include '{CONF_FILE}'\n", "")
-        write_durably(path, text + files.format_settings(_TITLE, plain), layout.owner)
+        text = path.read_text(errors="surrogateescape")  # it can have any encoding
+        text = text.partition(f"# {_TITLE}\n")[0].replace(f"include '{CONF_FILE}'\n", "")
+        text += files.format_settings(_TITLE, plain)
+        write_durably(path, text.encode(errors="surrogateescape"), layout.owner)
 
     async def is_applied() -> bool:
         query = "SELECT current_setting('synchronous_standby_names'), current_setting('primary_conninfo')"

@@ -146,7 +146,7 @@ class ArchiveWriter:
             )
         await self.repository.record_second(self._agent.settings.get(BackupSettings).second.repository is not None)
         path = wal.directory / format_history_name(epoch)
-        text = await run_on_disk_thread(path.read_text) if epoch > 1 else ""
+        text = await run_on_disk_thread(partial(path.read_text, errors="replace")) if epoch > 1 else ""
         await self.repository.write_history(CommittedHistory(epoch, text, newest if is_relay else 0))
         state = await self.repository.read_archive_state({epoch, *(switch.timeline for switch in wal.history)})
         previous_timeline = epoch - 1

@@ -167,7 +167,8 @@ async def _merge_archives(
 ) -> Archive:
     """Return the archive as it would be if the node's own timeline were the committed one."""
     history_file = wal_dir / format_history_name(end.timeline)
-    history = CommittedHistory(end.timeline, history_file.read_text() if path_exists(history_file) else "")
+    text = history_file.read_text(errors="replace") if path_exists(history_file) else ""
+    history = CommittedHistory(end.timeline, text)
     archive = Archive(history, segment_bytes, frozenset(), ()) if repository is None else await read_archive(repository)
     names = archive.segments | {path.name for path in find_paths(wal_dir, 24 * "[0-9A-F]")}
     segments = frozenset(name for name in names if parse_segment_number(name, segment_bytes) * segment_bytes < end.lsn)

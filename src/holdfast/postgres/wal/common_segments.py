@@ -53,7 +53,7 @@ def save(layout: InstanceLayout, divergence: WalPosition, history: TimelineHisto
 
 def restore(layout: InstanceLayout, saved: Collection[str]) -> None:
     """Return the deleted segments that the rewound server replays. Raises OSError."""
-    start = _START_SEGMENT.match((layout.data_dir / "backup_label").read_text())
+    start = _START_SEGMENT.match((layout.data_dir / "backup_label").read_text(errors="replace"))
     for name in saved:
         is_wanted = start is None or name[8:] >= start[1][8:]
         if is_wanted and not path_exists(layout.wal_dir / name):

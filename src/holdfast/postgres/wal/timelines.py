@@ -34,7 +34,7 @@ def format_history_name(timeline: int) -> str:
 def parse_history(text: str) -> TimelineHistory:
     """Parse a history file. Raises `PostgresError` if it is malformed."""
     switches = []
-    for line in text.splitlines():
+    for line in text.split("\n"):  # the name of a restore point can contain other line boundaries
         fields = line.split(None, 2)
         if not fields or fields[0].startswith("#"):
             continue
@@ -50,7 +50,7 @@ def read_history(wal_dir: Path, timeline: int) -> TimelineHistory | None:
     if timeline == 1:
         return ()
     try:
-        text = (wal_dir / format_history_name(timeline)).read_text()
+        text = (wal_dir / format_history_name(timeline)).read_text(errors="replace")
     except OSError:
         return None
     return None if text.startswith(_PLACEHOLDER_MARKER) else parse_history(text)
@@ -99,7 +99,7 @@ def find_unreached_timeline(wal_dir: Path, end_lsn: Lsn | None) -> int | None:
 def read_newest_history(wal_dir: Path) -> tuple[int, str]:
     """Return the newest timeline that has a real history file, and that file's content (empty for timeline 1)."""
     timeline = next((t for t in reversed(list_timelines(wal_dir)) if not is_placeholder(wal_dir, t)), 1)
-    return timeline, (wal_dir / format_history_name(timeline)).read_text() if timeline > 1 else ""
+    return timeline, (wal_dir / format_history_name(timeline)).read_text(errors="replace") if timeline > 1 else ""
 
 
 def install_history(wal_dir: Path, timeline: int, newest: int, text: str, owner: OsUser | None) -> None:
@@ -142,7 +142,7 @@ def remove_histories_above(wal_dir: Path, timeline: int) -> list[int]:
 
 def is_placeholder(wal_dir: Path, timeline: int) -> bool:
     try:
-        return (wal_dir / format_history_name(timeline)).read_text().startswith(_PLACEHOLDER_MARKER)
+        return (wal_dir / format_history_name(timeline)).read_text(errors="replace").startswith(_PLACEHOLDER_MARKER)
     except OSError:
         return False
 

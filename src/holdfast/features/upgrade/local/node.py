@@ -323,7 +323,8 @@ class NodeUpgrade:
                     await asyncio.wait([stopping])
 
     def _describe_final_wal(self, end: WalPosition) -> FinalWal:
-        history = (self._layout.wal_dir / format_history_name(end.timeline)).read_text() if end.timeline > 1 else ""
+        history_file = self._layout.wal_dir / format_history_name(end.timeline)
+        history = history_file.read_text(errors="replace") if end.timeline > 1 else ""
         slots = read_slot_states(self._layout)
         repositories = tuple(n for n, slot in enumerate((ARCHIVE_SLOT, SECOND_ARCHIVE_SLOT), 1) if slot in slots)
         return FinalWal(end, history, round(time.time() * 1000), repositories)
