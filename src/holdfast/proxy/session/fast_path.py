@@ -336,7 +336,6 @@ class FastPath(QueuedSession):
                     )
                 if waiter is not None:
                     self._set_phase(_FAST_POOL_WAIT, waiter)
-                    self.is_unused = False
                     self._timer.enter(_HELD if waiter.is_held else _QUEUED, now_s)
                     if waiter.is_held:
                         pool_handle.pool.offer_free_slots()
@@ -588,7 +587,7 @@ class FastPath(QueuedSession):
     def on_wait_timeout(self) -> None:
         """Reject the batch, whose wait for a pooled connection has timed out."""
         waiter = self.wait
-        if isinstance(waiter, PoolWaiter) and waiter.is_held:
+        if isinstance(waiter, PoolWaiter):
             release_hold(self._links.endpoint, waiter, self._permits.admission.traffic_class)
         pool = self._links.current.pool_handle.pool if self._links.current.pool_handle is not None else None
         report = self._links.endpoint.record_wait_timeout(pool, self._permits.admission.traffic_class)

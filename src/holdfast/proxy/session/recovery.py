@@ -131,16 +131,13 @@ class LossRecovery:
                 self._session, self._exchange, self._links, interruption, self._await_primary, self._end_replay
             )
             self._session.rewind(m.IDLE, *self._exchange.state.get_previous_prepared())
-            if not (interruption.was_idle_in_transaction and interruption.shows_no_write):
-                self._rule_out_second_replay()
+            may_replay_again = interruption.was_idle_in_transaction and interruption.shows_no_write
+            if self._exchange.record is not None and not may_replay_again:
+                self._exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
         else:
             if (reason := interruption.ineligible_reason) is not None:
                 self._count_replay(reason)
             self._report_outcome()
-
-    def _rule_out_second_replay(self) -> None:
-        if self._exchange.record is not None:
-            self._exchange.record.discard(IneligibleReason.ALREADY_REPLAYED)
 
     async def establish_facts(self) -> None:
         """Look up the outcome of the commit, or else find out whether the server is still running."""
@@ -292,8 +289,6 @@ class LossRecovery:
             self._report_outcome()
 
     def _undo_replay(self, replay: TransactionReplay, status: int, client_input: bytes) -> None:
-        if status != m.IDLE:
-            self._rule_out_second_replay()
         self._session.rewind(status, *replay.prepared_at_loss)
         self._exchange.parser.take()
         self._exchange.parser.append(client_input)
@@ -317,8 +312,6 @@ class LossRecovery:
             self._record_loss()
         self.unreported_reason = interruption.reason
         self._end()
-        if self._session.is_closed:
-            return True
         if may_commit:
             self._session.resend(EMPTY_TRANSACTION)
         else:

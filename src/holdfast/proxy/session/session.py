@@ -562,8 +562,7 @@ class Session:
         self._mark_outdated()
 
     def _mark_outdated(self) -> None:
-        holds = self.endpoint.databases.holds
-        if holds.result_changes and holds.may_change_results(self.login.database):
+        if self.endpoint.databases.holds.may_change_results(self.login.database):
             self.exchange.state.mark_outdated()
 
     def apply_replay_policy(self) -> None:
