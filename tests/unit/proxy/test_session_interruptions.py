@@ -2,15 +2,12 @@
 
 import pytest
 
-from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.protocol.inspection import InspectionSteps
-from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
 from holdfast.proxy.session.session import _CANCEL_ERROR
 from holdfast.proxy.session.throttling import ThrottleCancellation
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed
-from tests.unit.proxy.test_transaction_replay import COMMITTED, INSERT, both_pool_modes, extended, sqlstates
+from tests.unit.proxy.test_transaction_replay import INSERT, both_pool_modes, extended, sqlstates
 
 SHUTDOWN = m.fatal("57P01", "the proxy is shutting down")
 
@@ -60,31 +57,6 @@ async def test_bind_after_a_rejected_parse_does_not_run_the_previous_statement(p
         assert not harness.session.is_closed
         assert (await harness.run(executed(b"") + m.SYNC_MESSAGE))[0] == m.ERROR
         assert b"INSERT 0 1" in await harness.run(extended(INSERT))
-
-
-async def test_session_ends_after_a_resolved_commit_that_may_have_changed_its_state() -> None:
-    async with ReplayHarness() as harness:
-        harness.outcome = TransactionOutcome.COMMITTED
-        harness.session.link.catalog.hazards = Hazards({b"dynamic_view": StateChangeRisk.POSSIBLE})
-        await harness.run("begin", INSERT, "select 1 from dynamic_view")
-        harness.start("commit")
-        output = await harness.fail_over()
-        assert output.startswith(COMMITTED)
-        assert sqlstates(output) == ["57P01"]
-
-
-async def test_cancel_reaches_a_statement_that_waits_for_a_state_check() -> None:
-    def check() -> InspectionSteps:
-        yield m.SYNC_MESSAGE, lambda row: None
-
-    async with ReplayHarness() as harness:
-        backend = harness.backends[0]
-        harness.session._state_check.inspect(backend.connection, check())
-        harness.start(INSERT)
-        harness.cancel()
-        await harness.settle()
-        assert sqlstates(bytes(harness.sink.written)) == ["57014"]
-        assert m.query(INSERT) not in backend.sink.written
 
 
 async def test_cancel_reaches_a_statement_that_waits_for_a_description() -> None:

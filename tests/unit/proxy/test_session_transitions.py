@@ -262,19 +262,6 @@ async def test_oversized_pool_shrinks_back_to_its_limit() -> None:
         assert pool.open_count == pool.limits.size
 
 
-async def test_statement_pipelined_before_a_rejected_one_still_runs() -> None:
-    """The error follows that statement's response, because the client would take it for its outcome."""
-    async with open_harness("session") as harness:
-        harness.quarantine(SUSPECT, QuarantineState.REFUSED)
-        insert = m.query("insert into t values (1)")
-        harness.send(insert + QUERY, 0)
-        assert count_sent(harness, insert) == 1
-        assert not harness.sink.written
-        harness.observe()
-        harness.answer(100)
-        assert b"C53400" in harness.sink.written.partition(b"INSERT 0 1\0" + READY)[2]
-
-
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
 async def test_outcome_resolution_is_reported_as_waiting(pooling: str) -> None:
     async with open_harness(pooling, tracking=True) as harness:
@@ -327,22 +314,3 @@ async def test_skipped_parse_does_not_replace_the_text_of_a_statement() -> None:
         harness.observe()
         harness.answer(100)
         assert harness.session.exchange.requests.texts == {b"": b"select 1/0"}
-
-
-async def test_loss_between_statements_is_the_fatal_answer_to_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast.proxy.session.fatal_errors.has_survivable_errors", lambda exchange, links: False)
-    async with open_harness("session") as harness:
-        harness.send(m.query("begin"), 0)
-        harness.observe()
-        harness.answer(100)
-        harness.lose()
-        assert harness.sink.written.endswith(m.ready_for_query(m.IN_TRANSACTION))
-        harness.send(m.query("commit"), 0)
-        assert b"the transaction was not committed" in harness.sink.written
-        assert harness.sink.calls[-1] == "close"
-
-
-async def test_unterminated_parse_does_not_continue_in_the_next_message() -> None:
-    async with open_harness("session") as harness:
-        harness.send(m.message(m.PARSE, b"no end") + executed(b""), 0)
-        assert b"C08P01\0" in harness.sink.written

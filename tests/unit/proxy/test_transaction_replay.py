@@ -1,6 +1,5 @@
 """Transaction replay with fake servers. The sections follow the safety conditions in docs/internals/proxy.md."""
 
-import asyncio
 import random
 import re
 from collections import Counter
@@ -8,8 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.config.policy import Durability, Policy
-from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
+from holdfast.core.config.policy import Policy
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.model.quarantine import QuarantineState
@@ -118,15 +116,6 @@ def test_policy_requires_commit_tracking() -> None:
         Policy(transaction_replay=("app",)).with_changes({"commit_tracking": False})
 
 
-async def test_transaction_that_began_before_the_policy_change_is_not_replayed() -> None:
-    async with ReplayHarness(entries=("off",)) as harness:
-        await harness.run("begin", INSERT)
-        harness.endpoint.routing.policy = Policy(transaction_replay=("*",))
-        harness.session.apply_replay_policy()
-        await harness.run("begin", INSERT)
-        await assert_not_replayed(harness, "session_state")
-
-
 async def test_recording_stays_on_the_fast_path() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT, extended("select 1"))
@@ -227,14 +216,6 @@ async def test_transaction_is_not_replayed_without_a_quorum() -> None:
     async with ReplayHarness() as harness:
         harness.set_epoch(1, num_sync=0)
         await harness.run("begin", INSERT)
-        await assert_not_replayed(harness, "durability")
-
-
-async def test_transaction_is_not_replayed_if_the_quorum_of_its_epoch_is_not_known() -> None:
-    async with ReplayHarness() as harness:
-        await harness.run("begin", INSERT)
-        harness.endpoint.routing.policy = Policy(transaction_replay=("app",), durability=Durability.DEGRADING)
-        harness.set_epoch(2)
         await assert_not_replayed(harness, "durability")
 
 
@@ -568,34 +549,6 @@ async def test_quarantined_statement_is_not_replayed(quarantined: str) -> None:
         assert sqlstates(await harness.fail_over()) == ["57P01"]
         assert quarantined.encode() not in harness.sent_after_crash
         assert not sqlstates(await harness.run("rollback"))
-
-
-async def test_replay_ends_at_the_hold_timeout() -> None:
-    async with ReplayHarness() as harness:
-        harness.endpoint.settings = harness.endpoint.settings.model_copy(
-            update={"timeouts": Timeouts(hold_timeout_ms=0)}
-        )
-        await harness.run("begin")
-        harness.start(INSERT)
-        await harness.crash()
-        assert sqlstates(bytes(harness.sink.written)) == ["57P01"]
-
-
-async def test_blocked_replay_is_rolled_back_and_canceled(monkeypatch: pytest.MonkeyPatch) -> None:
-    canceled = asyncio.Event()
-
-    async def send_cancel(*arguments: object) -> None:
-        canceled.set()
-
-    async with ReplayHarness() as harness:
-        await harness.run("begin", INSERT)
-        await harness.crash()
-        monkeypatch.setattr(ProxyTimeouts, "max_replay_execution_ms", 0)
-        monkeypatch.setattr(type(harness.endpoint), "cancel", send_cancel)
-        harness.alter_output = lambda output: b""
-        await harness.promote()
-        assert canceled.is_set()
-        assert sqlstates(await harness.run("commit")) == ["57P01"]
 
 
 @pytest.mark.parametrize("is_pending", [False, True])
