@@ -619,9 +619,16 @@ def start_lookup(proxy: ScriptedProxy) -> Client:
 
 
 @on_both_paths
-def test_lookup_begins_at_the_position_of_the_previous_token(proxy: ScriptedProxy) -> None:
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_lookup_begins_at_the_position_of_the_previous_token(proxy: ScriptedProxy, is_interrupted: bool) -> None:
     client = proxy.connect()
-    client.start(INSERT, INSERT)
+    client.start(*BLOCK, "commit")
+    client.server.answer_part(m.ready_for_query(m.IN_TRANSACTION))
+    if is_interrupted:
+        client.session.track_messages()
+    proxy.answer()
+    assert proxy.endpoint.commit_tracker.commits == 1
+    client.start(INSERT)
     proxy.fail_over()
     assert [(token.epoch, token.after_lsn) for token in proxy.lookups] == [(1, 16)]
 

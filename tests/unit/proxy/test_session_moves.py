@@ -10,6 +10,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
+from holdfast.proxy.session.attempt import EarlierLoss
 from tests.support.proxy.cluster import member
 from tests.support.proxy.scripted_proxy import (
     FAILURE,
@@ -18,6 +19,7 @@ from tests.support.proxy.scripted_proxy import (
     INSERT,
     NOTIFICATION,
     PIN,
+    POOL_SIZE,
     READ,
     SYNC,
     Client,
@@ -29,8 +31,10 @@ from tests.support.proxy.scripted_proxy import (
     extended,
     in_all_modes,
     in_both_pool_modes,
+    in_modes,
     on_both_paths,
     parse,
+    pooled,
     proxy,
 )
 
@@ -109,6 +113,20 @@ def test_idle_session_is_not_handed_over_while_something_is_in_transit(proxy: Sc
     assert (client.session.take_held_input(), client.session.is_closed) == (None, False)
 
 
+def test_session_on_a_standby_is_ready_for_the_loss_of_the_primary(proxy: ScriptedProxy) -> None:
+    client = proxy.connect_routed()
+    client.run("begin read only")
+    assert (client.session.move.prepare(), count_saves(proxy)) == (True, 0)
+
+
+@pooled
+def test_session_whose_batch_waits_on_the_fast_path_is_ready(proxy: ScriptedProxy) -> None:
+    proxy.occupy(POOL_SIZE)
+    client = proxy.connect()
+    client.run(READ)
+    assert client.session.move.prepare()
+
+
 def test_pinned_session_keeps_its_connection_and_needs_no_saved_values(proxy: ScriptedProxy) -> None:
     client = proxy.connect()
     client.run(PIN)
@@ -163,6 +181,34 @@ def test_batch_that_has_only_prepared_is_ended_without_a_trace(proxy: ScriptedPr
     proxy.fail_over()
     client.run(call("s"))
     assert client.wire.received == undisturbed.wire.received
+
+
+@pytest.mark.parametrize("request_", [PREPARE, "prepare s as select 1"], ids=["sync", "description"])
+def test_loss_of_the_response_to_the_proxys_own_message_is_hidden(proxy: ScriptedProxy, request_: str | bytes) -> None:
+    client = proxy.connect()
+    proxy.block_at = "\0\0\0\7Ss\0" if request_ != PREPARE else None
+    client.run(request_)
+    proxy.block_at = ""
+    client.session.move.end_idle_batch()
+    proxy.settle()
+    assert client.server.is_blocked
+    proxy.block_at = None
+    proxy.set_policy(transaction_replay="off")
+    proxy.fail_over()
+    assert client.run(READ) == "SELECT I"
+
+
+@pytest.mark.parametrize("state", ["retried", "withheld"])
+def test_open_batch_does_not_count_as_only_prepared_while_more_depends_on_it(proxy: ScriptedProxy, state: str) -> None:
+    client = proxy.connect()
+    client.start(PREPARE)
+    assert client.session.has_only_prepared
+    if state == "retried":
+        client.session.exchange.attempt.restart((), EarlierLoss("n1", 0, "lost", may_have_written=False), None)
+    else:
+        proxy.set_lease(is_valid=False)
+        proxy.answer()
+    assert not client.session.has_only_prepared
 
 
 @in_both_pool_modes
@@ -324,6 +370,16 @@ def test_release_of_a_hold_does_not_cancel_the_closing_of_an_unused_connection(p
     assert not client.session.move.awaits_replay
     proxy.answer()
     assert client.session.server is None
+
+
+@in_modes("general", "pooled general")
+def test_outdated_connection_stays_open_after_another_check(proxy: ScriptedProxy) -> None:
+    client = proxy.connect()
+    client.start("prepare p as select 1" if client.session.pool else READ)
+    client.server.connection.is_outdated = True
+    proxy.checks_state = True
+    proxy.answer()
+    assert (client.session.server is not None, count_saves(proxy)) == (True, 0)
 
 
 def test_outdated_connection_is_closed_as_soon_as_its_values_are_saved(proxy: ScriptedProxy) -> None:

@@ -191,7 +191,8 @@ def test_state_is_checked_after_a_fast_transaction_that_may_have_changed_it(
 def test_frequent_begin_is_remembered_so_that_its_transaction_can_move(
     proxy: ScriptedProxy, encode: Callable[[str], bytes], texts: list[str], preamble: tuple[bytes, ...] | None
 ) -> None:
-    proxy.catalog.counts[:] = b"\xff" * len(proxy.catalog.counts)
+    for text in ("begin", READ, "commit"):
+        proxy.catalog.counts[headers.hash_shape(text.encode(), 0)] = 255
     client = proxy.connect()
     client.run("begin", READ, "commit", *map(encode, texts))
     activity = client.session.link.activity
@@ -339,6 +340,8 @@ def test_batch_meets_what_has_changed_during_its_wait(proxy: ScriptedProxy, wait
     assert client.read() == expected
     assert proxy.executed.count(f"n1: {READ}") == (change != "quarantine")
     assert any(b"RESET" in server.wire.received for server in proxy.servers) == (change == "setting")
+    if (change, wait) == ("policy", "pool"):
+        assert client.session.permit.traffic_class == "critical"
 
 
 @pooled_on_both_paths

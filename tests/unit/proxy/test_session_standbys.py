@@ -209,8 +209,8 @@ def test_commit_on_a_lost_standby_is_not_in_doubt(
 
 def test_transaction_after_one_that_failed_on_a_standby_runs_on_the_primary(proxy: ScriptedProxy) -> None:
     client = proxy.connect_routed()
-    client.run(BEGIN, FAILURE, "rollback", BEGIN, "rollback", BEGIN)
-    assert [sql[:2] for sql in proxy.executed if BEGIN in sql] == ["n3", "n1", "n3"]
+    client.run(BEGIN, "commit", BEGIN, FAILURE, "rollback", BEGIN, "rollback", BEGIN)
+    assert [sql[:2] for sql in proxy.executed if BEGIN in sql] == ["n3", "n3", "n1", "n3"]
 
 
 def test_session_that_has_left_state_on_a_standby_ends(proxy: ScriptedProxy) -> None:
@@ -268,3 +268,16 @@ def test_catalog_definitions_are_required_only_by_sessions_that_share_connection
     proxy.connect()
     assert proxy.catalog._needs_definitions == (proxy.clients[0].session.pool is not None)
     assert not proxy.clients[0].session.links.routes_reads
+
+
+@in_both_pool_modes
+def test_statement_is_prepared_once_after_a_read_on_a_standby(proxy: ScriptedProxy) -> None:
+    client = proxy.connect_routed()
+    assert client.run(READ, extended("delete from t", "s"), call("s"), call("s")) == "SELECT I" + " DELETE I" * 3
+    assert sum(server.wire.received.count(b"delete") for server in proxy.servers) == 1
+
+
+def test_parameter_that_a_transaction_has_changed_on_a_standby_is_reported_once(proxy: ScriptedProxy) -> None:
+    client = proxy.connect_routed()
+    assert client.run(BEGIN, "set x = 1", "commit") == "BEGIN T x=changed SET T COMMIT I"
+    assert client.session.reported_parameters["x"] == "changed"

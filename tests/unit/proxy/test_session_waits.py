@@ -289,6 +289,41 @@ def test_canceled_wait_in_a_block_keeps_its_savepoints_and_rules_out_a_replay(pr
     assert (client.run("commit"), proxy.endpoint.replays.results) == ("FATAL:57P01 closed", {"canceled": 1})
 
 
+def test_rejection_that_waits_for_a_lost_response_is_decided_again(proxy: ScriptedProxy) -> None:
+    proxy.set_policy(transaction_replay="off")
+    client = proxy.connect(is_survivable=True)
+    proxy.quarantine(REFUSED)
+    client.start("begin", m.query("rollback") + m.query(REFUSED))
+    proxy.endpoint.quarantine.replace_queries([])
+    proxy.fail_over()
+    assert client.read() == "ERROR:57P01 I SELECT I"
+
+
+@pooled
+def test_hold_in_a_full_pool_ends_at_its_timeout(proxy: ScriptedProxy) -> None:
+    proxy.occupy(POOL_SIZE)
+    proxy.announce_switchover()
+    client = proxy.connect()
+    assert (client.run(READ), proxy.endpoint.held_count) == ("", 1)
+    proxy.wait(HOLD_TIMEOUT_S)
+    assert (client.read(), proxy.endpoint.held_count) == ("FATAL:57P03 closed", 0)
+
+
+@pooled
+def test_rejected_statement_returns_its_connection_and_its_permit(proxy: ScriptedProxy) -> None:
+    client = proxy.connect(is_survivable=True)
+    proxy.login_s = HOLD_TIMEOUT_S + 1
+    proxy.close_admission()
+    client.run(READ)
+    proxy.open_admission()
+    proxy.wait(HOLD_TIMEOUT_S)
+    assert (client.read(), proxy.limiter.in_flight) == ("ERROR:53300 I", 0)
+    proxy.login_s = 0
+    proxy.quarantine(REFUSED)
+    proxy.wait(60)
+    assert (client.run(REFUSED), client.session.server) == ("ERROR:53400 I", None)
+
+
 @in_all_modes
 def test_cancel_request_reaches_the_server_only_while_a_statement_runs(proxy: ScriptedProxy) -> None:
     client = proxy.connect()
@@ -477,6 +512,9 @@ def test_state_check_passes_notifications_on_and_precedes_the_next_statement(
     proxy.answer()
     assert client.read() == "CALL I notification SELECT I"
     assert (list_statements(proxy), proxy.stats.transactions) == (["call p()", "show state", READ], 2)
+    proxy.checks_state = True
+    client.run(READ)
+    assert (client.session.server is None) == (client.session.pool is not None)
 
 
 @on_both_paths
