@@ -89,11 +89,8 @@ def test_transaction_is_timed_without_the_pauses_of_its_client(proxy: ScriptedPr
 def test_only_a_statement_that_ends_within_25_ms_counts_as_quick(proxy: ScriptedProxy) -> None:
     client = proxy.connect()
     counter = proxy.endpoint.throttle.counter
-    for sql, request, duration_s in (
-        (READ, READ, 0.02),
-        ("table a", extended("table a"), 0.02),
-        ("table b", "table b", 1),
-    ):
+    read = f"{READ} from {'t' * 60}"  # the last byte of its length is a letter, which must not count as text
+    for sql, request, duration_s in ((read, read, 0.02), (READ, extended(READ), 0.02), ("table b", "table b", 1)):
         client.start(request)
         proxy.wait(duration_s)
         proxy.answer()

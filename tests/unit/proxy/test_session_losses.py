@@ -684,6 +684,6 @@ def test_connection_for_a_replay_is_opened_and_reads_the_catalog_before_the_prom
     assert (len(proxy.list_open_servers()), ratings) == (1, [])
     proxy.own_results["in_hot_standby"] = [[b"off"]]
     proxy.reroute()
-    assert ratings == [False] * is_replayed
+    assert (len(proxy.list_open_servers()), ratings) == (1, [False] * is_replayed)
     proxy.promote()
     assert (client.read(), len(proxy.servers)) == ("COMMIT I" if is_replayed else "FATAL:40001 closed", 2)

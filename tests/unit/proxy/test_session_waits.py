@@ -431,6 +431,7 @@ def test_verification_decides_on_the_response(proxy: ScriptedProxy, event: str) 
     proxy.answer()
     expected = {"confirmed": "CALL I", "refuted": "ERROR:08007 I", "lost": "SELECT I", "disconnected": "closed"}
     assert (client.read(), proxy.verifications) == (expected[event], [])
+    assert client.session.delivery.reason is None
 
 
 @on_both_paths
