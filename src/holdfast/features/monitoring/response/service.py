@@ -259,16 +259,20 @@ class FirstResponder:
         """While space is low, return unneeded WAL to the file system. PostgreSQL decides which WAL that is."""
         instance = self._instance
         configuration = self._instance.configuration
+        is_reload_pending = False
         async for _ in schedule.every(RESPONSE_INTERVAL_MS / 1000):
             is_low = "disk.free-wal" in self._actions
             # A full volume could take neither the configuration file nor the checkpoint.
             is_full = any(volume.reserves == 0 for volume in self._volumes.values())
             if is_full or self._agent.policy.paused or not self._agent.enforces_limits():
                 continue
-            try:
-                if configuration.recycles_wal == is_low:
-                    configuration.recycles_wal = not is_low
+            if configuration.recycles_wal == is_low or is_reload_pending:
+                configuration.recycles_wal = not is_low
+                is_reload_pending = True
+                with suppress(PostgresError):  # the checkpoint helps without it
                     await instance.apply_config()
+                    is_reload_pending = False
+            try:
                 if is_low and self._space and disk_rules.count_removable_bytes(self._space) >= _MIN_REMOVABLE_BYTES:
                     await self._checkpoint()
             except PostgresError as error:
