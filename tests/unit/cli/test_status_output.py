@@ -2,6 +2,8 @@
 
 import io
 from dataclasses import replace
+from datetime import datetime
+from typing import Any
 
 import click
 import pytest
@@ -12,12 +14,17 @@ from holdfast.cli import _CORE_COMMANDS, main
 from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
-from holdfast.cluster.status import ClusterStatus, NodeStatus
+from holdfast.cluster import health
+from holdfast.cluster.status import ClusterStatus, NodeStatus, VoterStatus
 from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.health_report import HealthReport, Story
+from holdfast.core.model.region_health import RegionHealth, RegionRole
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
+from holdfast.core.model.topology import ProxyRecord
+from tests.support.cli.cluster import START_MS, SimulatedCluster
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
@@ -240,3 +247,52 @@ def test_values_of_features_are_top_level_keys_and_have_their_lines() -> None:
     assert "last canary: work_mem passed" in render(status)
     assert status.to_dict().items() >= {"backups": None, "last_canary": "work_mem passed"}.items()
     assert "feature_values" not in status.to_dict()
+
+
+def test_exit_status_is_the_health_and_the_table_has_each_node(sim: SimulatedCluster) -> None:
+    standby = NodeStatus("n2", "standby", 3, "3:0/4000000", 1234, True, True, True, 5002, None)
+    silent = NodeStatus("n3", "unknown", None, None, None, None, False, False, None, None)
+    status = replace(STATUS, nodes=(PRIMARY, standby, silent))
+    sim.stub(health, "read_health", (status, HealthReport(True)))
+    sim.run("status").shows(
+        *("epoch 3 serving", "node role", "n1 primary 3 3:0/5000000 - leader alive 5001 !no"),
+        *("n2 standby 3 3:0/4000000 1,234 B yes yes alive 5002", "n3 unknown - - - unknown no no response - !was"),
+        *("health ok", "...", "durability ANY 1", "tolerates primary", "holdfast status --verbose"),
+    )
+    assert sim.run("status --json").json.items() >= {"healthy": True, "primary": "n1", "epoch": 3}.items()
+    sim.stub(health, "read_health", (status, HealthReport(False)))
+    sim.run("status", 1).shows("...", "health NOT OK", "...")
+    assert sim.run("status --watch --json", 130, interrupt_s=2.5).text.count('"healthy": false') >= 2
+
+
+VOTERS = (
+    VoterStatus("n2", "unreachable", "silent", None, True, (), "n1"),
+    VoterStatus("n3", None, "starting", None, False, ()),
+)
+PROXY = ProxyRecord("p1", "db1:6432", "db1:6433", None)
+LOCAL_START = f"{datetime.fromtimestamp(START_MS / 1000):%Y-%m-%d %H:%M:%S}"
+
+
+@pytest.mark.parametrize(
+    ("changes", "lines"),
+    [
+        ({"epoch": None}, ["no cluster state", "...", "n2 unknown alive", "..."]),
+        ({"epoch": None, "dcs_reachable": False}, ["unknown etcd", "..."]),
+        ({"region": RegionHealth(RegionRole.FENCED, "dr", 1, True)}, ["FENCED", "...", "region", "..."]),
+        ({"region": RegionHealth(RegionRole.STANDBY, "dr", 1, True)}, ["standby dr", "..."]),
+        ({"region": RegionHealth(RegionRole.PRIMARY, "dr", 1, True)}, ["epoch 3", "..."]),
+        ({"relay": "n2"}, ["...", "n2 relay", "..."]),
+        ({"nodes": (replace(PRIMARY, pending_restart=("jit",)),)}, ["...", "PENDING n1 jit --pending", "..."]),
+        ({"nodes": (replace(PRIMARY, isolated="fenced"),)}, ["...", "ISOLATED n1 fenced", "..."]),
+        ({"paused": True}, ["...", "PAUSED holdfast resume", "..."]),
+        ({"unreadable_nodes": ("n2",)}, ["...", "n2 n2.readable=true", "..."]),
+        ({"wait_reason": "quorum"}, ["...", "BLOCKED quorum", "..."]),
+        ({"blockers": ("first", "second")}, ["...", "risks first", "second !risks", "..."]),
+        ({"planned_switchover": PlannedSwitchover("n2", START_MS)}, ["...", f"planned n2 {LOCAL_START}"]),
+        ({"voters": VOTERS}, ["...", "voters 1 of 2 2", "n2 n1 unreachable silent", "n3 no assessment starting"]),
+        ({"proxies": (PROXY,), "sidecars": (PROXY, PROXY)}, ["...", "write db1:6432 read db1:6433", "sidecars 2"]),
+    ],
+)
+def test_verbose_status_shows(sim: SimulatedCluster, changes: dict[str, Any], lines: list[str]) -> None:
+    sim.stub(health, "read_health", (replace(STATUS, **changes), HealthReport(True)))
+    sim.run("status --verbose").shows(*lines)
