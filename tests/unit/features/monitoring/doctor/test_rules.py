@@ -9,6 +9,7 @@ from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.host_facts import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
+from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.features.monitoring.doctor.rules import run_checks
 from holdfast.features.monitoring.doctor.types import (
     AgentFacts,
@@ -41,6 +42,7 @@ LISTENER = ListenerFacts("n1 API", "db:8008", TlsState.VERIFIED, expires_at_s=90
 PROXY = ProxyFacts(None, True, "1.0", 65_536, 20_100)
 MEMBERS = tuple(EtcdMember(name, name, (f"https://{name}",)) for name in "abc")
 ETCD = tuple(EtcdFacts(f"https://{name}", None, name, "3.5.21", MEMBERS, (), GIB, 2 * GIB, False) for name in "abc")
+REGION = RegionHealth(RegionRole.STANDBY, "home", 1, True)
 HEALTHY = ClusterFacts("1.0", 0, {"n1": AGENT, "n2": AGENT}, {"proxy": PROXY}, (LISTENER,), ETCD)
 
 
@@ -129,6 +131,42 @@ CASES = [
     (replace(HEALTHY, etcd=(*ETCD[:2], EtcdFacts("https://c", "refused"))), "error etcd_health, unknown not_checked"),
     (replace(HEALTHY, etcd=(*ETCD[:2], replace(ETCD[2], members=MEMBERS[2:]))), "error etcd_members"),
     (replace(HEALTHY, etcd=()), "unknown not_checked"),
+    (agent(region=REGION), ""),
+    (agent(region=replace(REGION, peer_reachable=False)), "warning region"),
+    (agent(region=replace(REGION, role=RegionRole.FENCED)), "error region"),
+    (
+        replace(HEALTHY, proxies={"p": replace(PROXY, problem="has no API", was_queried=False, needed_files=None)}),
+        "unknown proxy, unknown open_files",
+    ),
+    (replace(HEALTHY, proxies={"p": replace(PROXY, holdfast_version="1.1")}), "warning holdfast_versions"),
+    (listener(expires_at_s=None), "unknown certificate_expiry"),
+    (etcd(version=None), "unknown etcd_versions"),
+    (etcd(quota_bytes=-1), ""),
+    (etcd(members=(*MEMBERS[:2], replace(MEMBERS[2], is_learner=True))), "warning etcd_members"),
+    (etcd(member_id=None), ""),
+    (etcd(endpoint="https://balancer"), ""),
+    (etcd(members=MEMBERS[:1]), "warning etcd_members"),
+    (replace(etcd(members=MEMBERS[:1]), agents={"n1": AGENT}), ""),
+    (replace(etcd(members=MEMBERS[:2]), agents={"n1": AGENT}), "warning etcd_members"),
+    (disk(total_bytes=0), "unknown disk_space"),
+    (disk(total_inodes=None), "unknown disk_inodes"),
+    # The last values that pass, or are only a warning
+    (agent(clock_offset_s=(0.5, 0.99)), ""),
+    (agent(clock_offset_s=(1.01, 1.02)), "unknown clock_skew"),
+    (agent(clock_offset_s=(1.02, 1.03)), "warning clock_skew"),
+    (host(open_file_limit=4096), ""),
+    (replace(HEALTHY, proxies={"p": replace(PROXY, open_file_limit=20_100)}), ""),
+    (listener(expires_at_s=30 * DAY_S), ""),
+    (listener(expires_at_s=30 * DAY_S - 1), "warning certificate_expiry"),
+    (replace(listener(expires_at_s=DAY_S), now_s=DAY_S), "error certificate_expiry"),
+    (replace(HEALTHY, now_s=61 * DAY_S), "warning certificate_expiry"),
+    (disk(free_bytes=10 * GIB), ""),
+    (disk(free_bytes=10 * GIB - 1), "warning disk_space"),
+    (host(disk_limits_bytes=(50 * GIB, 50 * GIB)), ""),
+    (disk(free_inodes=100, total_inodes=1000), ""),
+    (disk(free_inodes=100, total_inodes=1001), "warning disk_inodes"),
+    (etcd(size_bytes=800, quota_bytes=1000), "warning etcd_size"),
+    (etcd(size_bytes=799, quota_bytes=1000), ""),
 ]
 
 

@@ -118,8 +118,6 @@ async def test_statement_that_ignores_its_cancellation_is_terminated_after_the_g
     async with running_all(enforcer.run()):
         await asyncio.sleep(5.2)
     assert stops == [(1.5, False), (pytest.approx(4.75, abs=0.3), True)] * is_enforced
-    events = [(event.kind, event.rule, event.detail["statement"]) for event in agent.event_log.recent]
-    statement = "select * from orders where day = ?"
-    assert events == [
-        (kind, "limit.statement", statement) for kind in ("session.cancelled", "session.ended") * is_enforced
-    ]
+    for kind in ("session.cancelled", "session.ended"):
+        statements = [event["statement"] for event in agent.list_events(kind)]
+        assert statements == ["select * from orders where day = ?"] * is_enforced
