@@ -191,10 +191,10 @@ def _parse_days(match: re.Match[str]) -> int | None:
     year = int(match["year"])
     month = int(match["month"])
     day = int(match["day"])
+    if year == 0:
+        return None
     if (match["era"] or "").strip(_WHITESPACE).upper() == "BC":
         year = 1 - year
-    elif year == 0:
-        return None
     if year not in _YEARS or not (1 <= month <= 12 and 1 <= day <= 31):
         return None
     number = _days_from_civil(year, month, day)

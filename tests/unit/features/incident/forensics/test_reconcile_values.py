@@ -88,6 +88,34 @@ def test_invalid_value_has_no_canonical_text(type_name: str, text: str) -> None:
     assert canonicalize(text, type_name) is None
 
 
+@pytest.mark.parametrize(
+    ("type_name", "expected"),
+    [
+        ("smallint", {"-32769": None, "-32768": "-32768", "32767": "32767", "32768": None}),
+        ("bigint", {str(-(2**63)): str(-(2**63)), str(2**63 - 1): str(2**63 - 1), str(2**63): None}),
+        ("numeric", {"1e131071": "1" + "0" * 131_071, "1e131072": None}),
+        ("numeric", {"1e-16383": "0." + "0" * 16_382 + "1", "1e-16384": None}),
+        ("numeric", {"+inf": "Infinity", "-INF": "-Infinity", "012.50": "12.5", "-5e1": "-50", "0.0": "0"}),
+        ("real", {"+Infinity": "Infinity", "2": "2.0", "-0": "0.0", "two": None}),
+        ("boolean", {"ON": "true", "off": "false"}),
+        ("uuid", {"{" + "0" * 32 + "0": None, "0" + "0" * 32 + "}": None}),
+        ("date", {"2000-02-29": "2000-02-29", "2100-02-29": None, "2400-2-29": "2400-02-29", "2025-02-29": None}),
+        ("date", {"2026-12-31": "2026-12-31", "2026-13-01": None, "2026-00-01": None, "2026-01-00": None}),
+        ("date", {"0001-01-01 AD": "0001-01-01", "0001-12-31 bc": "0001-12-31 BC", "0000-01-01 BC": None}),
+        ("date", {"4712-01-01 BC": "4712-01-01 BC", "4714-01-01 BC": None, "-Infinity": "-infinity"}),
+        (UNZONED, {"2026-01-01 23:59:59.9999994": "2026-01-01 23:59:59.999999", "Infinity": "infinity"}),
+        (UNZONED, {"2026-01-01 23:59:59.9999995": "2026-01-02 00:00:00.000000"}),
+        (UNZONED, {"2026-01-01 01:02:60": "2026-01-01 01:03:00.000000", "2026-01-01 01:02:61": None}),
+        (UNZONED, dict.fromkeys(f"2026-01-01 {at}" for at in ("01:60", "24:01", "24:00:01", "24:00:00.000001"))),
+        (ZONED, {"2026-01-01 16:00+15:59:59": "2026-01-01 00:00:01.000000+00"}),
+        (ZONED, dict.fromkeys(f"2026-01-01 00:00{zone}" for zone in ("+16", "+01:60", "+01:00:60"))),
+        (ZONED, {"0001-01-01 00:00+01": "0001-12-31 23:00:00.000000+00 BC"}),
+    ],
+)
+def test_limits_and_spelling_are_those_of_postgresql(type_name: str, expected: dict[str, str | None]) -> None:
+    assert {text: canonicalize(text, type_name) for text in expected} == expected
+
+
 def test_text_and_unknown_types_are_unchanged() -> None:
     for type_name in ("text", "character varying", "jsonb", "app.mood"):
         assert canonicalize(" A ", type_name) == " A "
