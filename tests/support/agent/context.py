@@ -62,7 +62,7 @@ class FakeAgent:
         structlog.configure(wrapper_class=structlog.make_filtering_bound_logger("critical"))
         self.member = member
         self.settings = build_node_settings(member.node, ("n1", "n2", "n3"), TIMEOUTS)
-        self.dcs = MemoryDcs("main", backend or MemoryBackend(), TIMEOUTS)
+        self.dcs: Any = MemoryDcs("main", backend or MemoryBackend(), TIMEOUTS)
         self.event_log = EventLog(self.dcs, member.node, TIMEOUTS)
         self.findings = HealthFindings(self.event_log, lambda: self.epoch)
         self.services = OptionalServices(TIMEOUTS, partial(self.findings.replace, "services"))
@@ -102,7 +102,7 @@ class FakeAgent:
         return self.is_serving
 
     def find_leader_record(self) -> NodeRecord | None:
-        return self.state.leader and make_record(self.state.leader)
+        return None if self.state.leader is None else make_record(self.state.leader)
 
     def list_codes(self) -> list[str]:
         return [finding.code for finding in self.findings.current]

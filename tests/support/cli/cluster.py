@@ -207,6 +207,17 @@ class SimulatedCluster:
         """Assert that a command prints nothing but an error with ``facts``, which is a pattern of `Output.shows`."""
         self.run(command, status).shows().warns("...", f"Error {facts}")
 
+    def request(self, node: str, path: str, body: object = None, headers: Mapping[str, str] | None = None) -> int:
+        """Return the status of an agent's response to a POST request, or without ``body`` to a GET request."""
+        method = "GET" if body is None else "POST"
+        sent = {"Authorization": "Bearer operator", **VERSION_HEADERS, **(headers or {})}
+
+        async def send() -> int:
+            async with self._request(method, f"http://{node}:8008{path}", json=body, headers=sent) as response:
+                return int(response.status)
+
+        return self.call(send())
+
     def create_client(self) -> ClusterClient:
         client = create_client(SimulatedDcsClient("operator", self.world.dcs))
         addresses = {name: AgentAddress(f"http://{name}:8008", 5432) for name in ("n1", "n2", "n3")}
@@ -218,7 +229,7 @@ class SimulatedCluster:
         return client
 
     @contextlib.asynccontextmanager
-    async def _request(self, method: str, url: str, **options: Any) -> AsyncIterator[object]:
+    async def _request(self, method: str, url: str, **options: Any) -> AsyncIterator[Any]:
         address = urlsplit(url)
         host = self.world.hosts[str(address.hostname)]
         if host.agent is None or host.process is None:

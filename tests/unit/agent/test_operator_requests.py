@@ -16,19 +16,28 @@ from holdfast.agent.membership import delete_node_records
 from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.zones import ZoneService
 from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.config.timeouts import MAX_LEASE_MS
+from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, ClientBackend
+from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.rehearsal import RehearsalFailure
+from holdfast.core.model.requester import EPOCH_HEADER
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.state_table import decide
 from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
+from tests.support.agent.context import FakeAgent, returning
+from tests.support.cli.cluster import START_MS, SimulatedCluster, sim
 from tests.support.ha.builders import N1, N2, TIMEOUTS, make_state, observation, peer, report
 from tests.unit.ha.test_region import FINAL, leader, stopped
 from tests.unit.ha.test_switchover import leading
+
+__all__ = ["sim"]
 
 KEYS = DcsKeys("main")
 
@@ -328,3 +337,116 @@ async def test_loss_that_arises_during_the_drain_aborts_the_switchover_unless_ac
     )
     expected = a.StartPostgres(standby=False) if is_aborted else a.OpenSwitchoverEpoch(N2)
     assert await decide_after_shutdown(control) == (expected,)
+
+
+MALFORMED: dict[str, list[object]] = {
+    "/switchover": [b"{", [], {"to": "n2"}, {"target": 2}, {"force": "yes"}, {"at_ms": "soon"}, {"drain": 1}],
+    "/membership": [
+        {"operation": "grow", "node": "n4"},
+        {"operation": "add"},
+        {"operation": "add", "node": "N 4"},
+        *({"operation": "add", "node": "n4", name: 1} for name in ("dry_run", "if_exists", "force")),
+    ],
+    "/region": [{"operation": "move"}],
+    "/ramp": [{"action": "fly"}],
+    "/quarantine": [{"query": "a1", "decision": "drop"}],
+    "/announce": [{}],
+    "/lease-grant": [
+        {"epoch": 1},
+        {"leader": "n1_0123abcd", "epoch": "1"},
+        {"leader": "n1_0123abcd", "epoch": 1, "duration_ms": "1"},
+        {"leader": "n1_0123abcd", "epoch": 1, "duration_ms": MAX_LEASE_MS + 1},
+    ],
+}
+WRITES: list[tuple[str, dict[str, object]]] = [
+    ("/switchover", {"at_ms": START_MS + 3_600_000}),
+    ("/switchover", {"cancel": True}),
+    ("/policy", {"paused": True}),
+    ("/ramp", {"action": "hold"}),
+    ("/quarantine", {"query": "a1", "decision": "keep"}),
+    ("/membership", {"operation": "reinit", "node": "n3"}),
+]
+
+
+def test_status_tells_a_malformed_request_from_a_refused_one(sim: SimulatedCluster) -> None:
+    sim.start()
+    for path, bodies in MALFORMED.items():
+        assert [sim.request("n1", path, body) for body in bodies] == [400] * len(bodies), path
+    assert sim.request("n1", "/lease-grant", {"leader": "n2_0123abcd", "epoch": 1, "duration_ms": MAX_LEASE_MS}) == 409
+    assert sim.request("n1", "/switchover", {"target": "n9", "at_ms": START_MS}) == 409
+    assert sim.request("n1", "/switchover", {"cancel": True}) == 409
+    assert sim.request("n2", "/membership", {"operation": "reinit", "node": "n3"}) == 409
+    assert [sim.request("n1", "/policy", b"", {EPOCH_HEADER: epoch}) for epoch in "012"] == [409, 200, 409]
+
+
+def test_request_that_the_dcs_has_not_stored_is_refused_and_not_audited(sim: SimulatedCluster) -> None:
+    sim.start()
+    assert sim.request("n1", *WRITES[0]) == 200
+    sim.wait(0.1)
+    audited = list(sim.get_agent("n1").event_log.recent)
+    sim.inject("dcs-down n1")
+    assert [sim.request("n1", *write) for write in WRITES] == [409] * len(WRITES)
+    kinds = {event.kind for event in sim.get_agent("n1").event_log.recent if event not in audited}
+    assert not [kind for kind in kinds if kind.startswith(("switchover", "policy", "ramp", "quarantine", "membership"))]
+
+
+def test_health_checks_follow_the_role_and_the_pause(sim: SimulatedCluster) -> None:
+    def list_passing(node: str) -> list[str]:
+        paths = ("/primary", "/replica", "/health", "/ready", "/policy")
+        return [path for path in paths if sim.request(node, path) == 200]
+
+    sim.start()
+    assert list_passing("n1") == ["/primary", "/health", "/ready", "/policy"]
+    assert list_passing("n2") == ["/replica", "/health", "/ready", "/policy"]
+    sim.request("n1", "/policy", {"paused": True})
+    sim.inject("kill-postgres n2")
+    sim.wait(0.5)
+    assert list_passing("n1") == ["/primary", "/health", "/policy"]
+    assert list_passing("n2") == ["/policy"]
+
+
+@pytest.mark.parametrize(
+    ("member", "lacking", "unlogged", "expected"),
+    [
+        (N1, "", UnloggedCheck(), None),
+        (N1, "n1", UnloggedCheck(), None),
+        (N1, "n2", UnloggedCheck(), "slot of n2"),
+        (N1, "n3", UnloggedCheck(), None),  # which is never promoted
+        (N1, "", UnloggedCheck(("cart",)), "cart"),
+        (N1, "", PostgresError("no login"), "no login"),
+        (N2, "n2", UnloggedCheck(("cart",)), None),
+    ],
+)
+async def test_failover_loses_the_slots_that_a_candidate_lacks_and_unlogged_tables(
+    dcs: MemoryDcs, member: Member, lacking: str, unlogged: object, expected: str | None
+) -> None:
+    features = FeatureHooks(
+        list_slots_not_ready=returning(lambda node: [f"slot of {node}"] if node == lacking else []),
+        check_unlogged=returning(lambda: unlogged),
+    )
+    control = stale_control(dcs, member.node, FakeAgent(member).observation, features)
+    control._dcs_cache.policy = Policy().with_changes({"nodes": {"n3": {"promotable": False}}})
+    loss = await control.describe_failover_loss()
+    assert loss is None if expected is None else expected in str(loss)
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_accepted"), [(PostgresError("no login"), False), (TimeoutError(), False), (UnloggedCheck(), True)]
+)
+async def test_switchover_is_not_scheduled_unless_unlogged_tables_can_be_checked(
+    dcs: MemoryDcs, failure: object, is_accepted: bool
+) -> None:
+    control = stale_control(dcs, "n1", leading(), FeatureHooks(check_unlogged=returning(lambda: failure)))
+    assert (await control.schedule_switchover(PlannedSwitchover("n2", 1)))[0] is is_accepted
+    assert (await dcs.get(KEYS.planned_switchover) is not None) is is_accepted
+    assert (await control.schedule_switchover(PlannedSwitchover("n2", 1, force=True)))[0]
+
+
+async def test_only_slow_sessions_count_as_work(dcs: MemoryDcs) -> None:
+    slow = ClientBackend(1, "app", "shop", "", "active", "12:00", 3_600_000)
+    features = FeatureHooks(list_backends=returning(lambda: [slow, replace(slow, pid=2, age_ms=0)]))
+    assert await stale_control(dcs, "n1", observation(N1), features).list_slow_work() == (slow,)
+    assert await stale_control(dcs, "n1", None, features).list_slow_work() == ()
+    features.list_backends = returning(lambda: PostgresError("no login"))
+    (line,) = await stale_control(dcs, "n1", observation(N1), features).describe_sessions()
+    assert "no login" in line
