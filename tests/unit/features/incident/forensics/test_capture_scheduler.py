@@ -133,7 +133,7 @@ async def test_capture_is_retried_until_its_timeout_and_is_then_no_longer_due(
     node.manager.reset()
     assert node.manager.is_due(CaptureTrigger.CLONE, node.o)
     for changes in ({"cluster_state": None}, {"policy": node.o.policy.with_changes({"capture_timeout_s": 0})}):
-        assert not node.manager.is_due(CaptureTrigger.CLONE, replace(node.o, **changes))  # type: ignore[arg-type]
+        assert not node.manager.is_due(CaptureTrigger.CLONE, replace(node.o, **changes))
 
 
 @in_simulated_time
