@@ -1,8 +1,10 @@
 """The files of the activity history, and the reports on them."""
 
+import json
 import random
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import click
@@ -10,18 +12,27 @@ import pytest
 
 from holdfast.cli.events import parse_time_ms
 from holdfast.cluster.failover_history import FailoverHistory
-from holdfast.core.model.errors import ConfigurationError
-from holdfast.features.monitoring.activity import operations
-from holdfast.features.monitoring.activity.history import build_report, choose_steps
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
+from holdfast.features.monitoring.activity import operations, service
+from holdfast.features.monitoring.activity.history import SAMPLE_WEIGHT_MAX_S, build_report, choose_steps
+from holdfast.features.monitoring.activity.sampler import StopRefusedError
+from holdfast.features.monitoring.activity.service import BUSY_SESSIONS, UNSAVED_MAX, ActivityRecorder, ActivityService
 from holdfast.features.monitoring.activity.store import SIZE_MAX_BYTES, SLOT_BYTES, ActivityStore, decode_slots
 from holdfast.features.monitoring.activity.types import (
+    STEPS_MAX,
     ActivityInterval,
+    CurrentSessions,
     LockQueue,
     QueryTime,
     SampledSession,
     SampleGap,
+    StopRequest,
 )
 from holdfast.features.monitoring.incident_report import render_activity_html, render_activity_markdown
+from tests.support.agent.context import FakeAgent, fake, returning
+from tests.support.cli.cluster import SimulatedCluster, build_request, sim
+
+__all__ = ["sim"]
 
 DAY_S = 86_400
 BLOCKER = SampledSession("n1:7:a", 7, "app", "shop", "<img>", "idle in transaction", "", "LOCK orders", 5000)
@@ -142,3 +153,116 @@ def test_copy_with_fewer_details_does_not_replace_the_original() -> None:
     report = build_report([copy, original, copy], ["n1"], range(0, 10, 10), 100)
     assert report.lag_bytes == ({"n2": 7},)
     assert report.slices["user"].series == ((1,),)
+
+
+class Server:
+    """A node's activity service, with a sampler that finds `active` sessions and a disk that may be `is_full`."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self.active = 1
+        self.samples = 0
+        self.is_unused = False
+        self.is_full = False
+        self.failure: Exception | None = None
+        self.agent: Any = FakeAgent()
+        instance = fake(state_dir=state_dir, node="n1")
+        self.service = ActivityService(self.agent, instance, fake(), lambda: self.is_unused, fake(), print)
+        self.recorder: ActivityRecorder = self.service._recorder
+        self.recorder._disk = fake(
+            call=returning(lambda name, work, ms: OSError(28, "full") if self.is_full else work())
+        )
+        self.recorder.sampler = fake(
+            sample=returning(self._sample),
+            read_current=returning(lambda now_s: CurrentSessions(oldest=(BLOCKER,) * self.active)),
+            find_stoppable=returning(lambda request: None),
+            describe=lambda row: BLOCKER,
+            stop=returning(lambda request, row: self.failure),
+        )
+
+    def _sample(self, now_s: int, weight_s: int) -> object:
+        self.samples += 1
+        waits_s = {"CPU": self.active * weight_s} if self.active else {}
+        return self.failure or ActivityInterval("n1", now_s - now_s % 10, weight_s, waits_s)
+
+    async def record(self, *times_s: int) -> tuple[int, int]:
+        """Return the number of queries, and the observed time of the latest interval."""
+        self.samples = 0
+        for now_s in times_s:
+            await self.recorder.record(now_s)
+        return self.samples, self.recorder.recent[-1].observed_s
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Server:
+    return Server(tmp_path)
+
+
+async def test_sample_stands_for_the_time_since_the_last_and_is_skipped_if_costly_or_useless(server: Server) -> None:
+    assert await server.record(1000, 1000, 1001, 1001 + SAMPLE_WEIGHT_MAX_S) == (3, 2 + SAMPLE_WEIGHT_MAX_S)
+    server.recorder.add_lag({"n2": 5})
+    assert await server.record(1010, 1011 + SAMPLE_WEIGHT_MAX_S) == (2, 2)
+    server.active = BUSY_SESSIONS
+    assert await server.record(1030, 1032, 1033) == (3, 4)
+    assert not any(interval.lag_bytes for interval in server.recorder.recent)
+    server.active += 1
+    server.recorder.add_lag({"n2": 6})
+    assert await server.record(1034, 1035, 1036) == (2, 7)
+    assert server.recorder.recent[-1].lag_bytes == {"n2": 6}
+    server.active = 0
+    server.is_unused = True
+    assert await server.record(1038) == (1, 9)
+    assert await server.record(1050, 1051, 1052) == (1, 3)
+    server.is_unused = False
+    server.failure = PostgresError("no answer")
+    assert await server.record(1053) == (1, 3)
+
+
+async def test_latest_intervals_outlast_a_full_disk(server: Server) -> None:
+    steps = range(0, 10 * (UNSAVED_MAX + 1), 10)
+    server.recorder.add(ActivityInterval("n1", start_s, 10) for start_s in steps)
+    server.is_full = True
+    await server.recorder.save()
+    assert "full" in server.recorder.problem
+    with pytest.raises(HoldfastError, match="full"):
+        await server.recorder.read(steps)
+    server.is_full = False
+    await server.recorder.save()
+    assert [interval.start_s for interval in decode_slots(await server.recorder.read(steps))] == list(steps[1:])
+    assert (server.recorder.problem, server.recorder._unsaved) == ("", {})
+
+
+async def test_history_is_served_for_a_limited_number_of_steps(server: Server) -> None:
+    async def request(until_s: object, step_s: int = 10) -> int:
+        query = {"since_s": "10", "until_s": str(until_s), "step_s": str(step_s)}
+        return (await service.build_routes(server.service)[0].handler(build_request("GET", query=query))).status
+
+    assert await request(10 + 10 * STEPS_MAX) == 200
+    assert {await request(until_s) for until_s in (11 + 10 * STEPS_MAX, "", -1, "٣")} == {400}
+    assert await request(20, step_s=7) == 400
+    await server.record(1000, 1010, 1020)
+    recent: Any = await server.service.handle_recent(build_request("GET", query={"since_s": "1010"}))
+    assert [interval["start_s"] for interval in json.loads(recent.body)["intervals"]] == [1010, 1020]
+
+
+def test_request_to_stop_a_session_is_audited_with_its_outcome(sim: SimulatedCluster, server: Server) -> None:
+    sim.start()
+    sim.routes["n1"] += service.build_routes(server.service)
+    client = sim.create_client()
+
+    def count_sessions() -> int:
+        return len(sim.call(operations.read_current_sessions(client, "n1")).oldest)
+
+    assert count_sessions() == 1
+    server.active = 2
+    sim.run("traffic cancel n1:7:a", 1, answer="n").shows("app shop", "LOCK orders", "Cancel")
+    assert count_sessions() == 1  # viewers share a sample
+    sim.run("traffic cancel n1:7:a --yes").shows("...", "cancel n1:7:a")
+    assert count_sessions() == 2
+    for server.failure in (StopRefusedError(StopRequest("n1:7:a", "cancel"), "ended"), PostgresError("ended")):
+        sim.run("traffic cancel n1:7:a --yes", 1).warns("ended")
+    audited = server.agent.list_events("session.stop-requested")
+    assert [event["outcome"] for event in audited] == ["signalled", "refused", "unknown"]
+    for session in ("n9:7:a", "n1:7", "n1:7:a:b"):
+        sim.refuses(f"traffic cancel {session} --yes", session)
+    assert list(sim.call(operations.read_current_sessions(client)).problems) == ["n2", "n3"]
+    sim.refuses("traffic activity --node n9", "n9")

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from holdfast.api.procedure.types import ProcedureKind, ProcedureState, ProcedureStatus
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, RecoveryState, Severity
@@ -13,7 +14,15 @@ from holdfast.core.model.node_health import HeartbeatStats, NodeHealth
 from holdfast.core.model.server_rules import MemoryState, SessionSample
 from holdfast.core.sql.space_usage import adds_data, frees_space
 from holdfast.features.monitoring.response.rules import ClusterFacts, NodeFacts, find_problems
-from holdfast.features.monitoring.response.types import NodeEvidence, ServerEvidence, StandbyProgress
+from holdfast.features.monitoring.response.types import (
+    DatabaseUsage,
+    NodeEvidence,
+    PreparedTransaction,
+    ServerEvidence,
+    SpaceUsage,
+    StandbyProgress,
+)
+from holdfast.features.monitoring.response.work_rules import diagnose_procedures
 from tests.support.project_files import ROOT
 
 GIB = 1024**3
@@ -87,6 +96,88 @@ def test_cause_of_lag_is_named(
 ) -> None:
     primary = NodeFacts(NodeEvidence(server=ServerEvidence(standbys=standbys), wal_bytes_per_s=rates))
     assert [found for found, _ in diagnose(primary, build_node(recovery=recovery))] == [cause]
+
+
+def spill(*sizes_bytes: int, statement: str = "select") -> NodeFacts:
+    return build_node(usage=tuple(DatabaseUsage(f"d{n}", 60, 0, size, statement) for n, size in enumerate(sizes_bytes)))
+
+
+def prepare(age_s: float, blocked_ms: int = 0, blocker: int = 0) -> NodeFacts:
+    session = SessionSample(2, "update", "lock", 0, (blocker,), blocked_ms)
+    return build_node(prepared=(PreparedTransaction("7", "g", "shop", "app", age_s),), sessions=(session,))
+
+
+def wait_for_standby(waiting: float, pending_ms: int) -> NodeFacts:
+    health = NodeHealth(
+        quorum_heartbeat=HeartbeatStats(pending_ms=pending_ms), local_heartbeat=HeartbeatStats(latency_ms=20)
+    )
+    return build_node(health, waits={"standby": {"commit": waiting}})
+
+
+def wait_for_disk(io: float, wal: float, flush_ms: int = 0) -> NodeFacts:
+    health = NodeHealth(local_heartbeat=HeartbeatStats(latency_ms=flush_ms))
+    return build_node(health, waits={"io": {"scan": io}, "wal": {"commit": wal}})
+
+
+@pytest.mark.parametrize(
+    ("below", "reached", "cause"),
+    [
+        (spill(100 * 2**20 - 1), spill(100 * 2**20), "temp_file_spill"),
+        (spill(GIB, statement="create index"), spill(0, 0, 0, GIB), "temp_file_spill"),
+        (*(build_node(space=SpaceUsage(temp_bytes=size)) for size in (GIB - 1, GIB)), "temp_file_spill"),
+        (prepare(59.9), prepare(60), "prepared_transaction"),
+        (*(build_node(NodeHealth(storage_probe_ms=ms)) for ms in (499, 500)), "slow_storage"),
+        (*(build_node(connections={"a": n}, max_connections=1000) for n in (899, 900)), "connections_exhausted"),
+        (*(build_node(cpus=2, waits={"cpu": {"a": n}}) for n in (3.0, 3.1)), "cpu_saturated"),
+        (*(build_node(cpus=8, waits={"cpu": {"a": n}}) for n in (10.0, 10.1)), "cpu_saturated"),
+        (wait_for_disk(5, 5), wait_for_disk(5.1, 5), "io_saturated"),
+        (wait_for_disk(0, 5, 99), wait_for_disk(0, 5, 100), "io_saturated"),
+        (wait_for_standby(0.49, 120), wait_for_standby(0.5, 120), "slow_synchronous_standby"),
+        (wait_for_standby(1, 119), wait_for_standby(1, 120), "slow_synchronous_standby"),
+    ],
+)
+def test_threshold(below: NodeFacts, reached: NodeFacts, cause: str) -> None:
+    assert diagnose(below) == []
+    assert [found for found, _ in diagnose(reached)] == [cause]
+
+
+def test_prepared_transaction_is_an_error_if_a_session_may_have_waited_a_second_for_it() -> None:
+    def list_severities(node: NodeFacts) -> list[Severity]:
+        problems = find_problems(ClusterFacts("n1", {"n1": node}))
+        return [problem.severity for problem in problems if problem.code == "prepared_transaction"]
+
+    assert list_severities(prepare(1, 1000)) == [Severity.ERROR]
+    assert list_severities(prepare(0.9, 1000)) == list_severities(prepare(1, 999)) == []
+    assert list_severities(prepare(60, 1000, blocker=1)) == [Severity.WARNING]
+
+
+def test_only_procedures_that_no_command_runs_are_reported_and_without_their_values() -> None:
+    statuses = [
+        ProcedureStatus(ProcedureKind.UPGRADE, state, "", state, "secret", "secret", "secret", None, 0, "go", None)
+        for state in ProcedureState
+    ]
+    findings = list(diagnose_procedures(statuses))
+    assert {(f.subject, "failed" in f.message) for f in findings} == {
+        ("upgrade failed", True),
+        ("upgrade interrupted", False),
+    }
+    assert "secret" not in repr(findings)
+
+
+@pytest.mark.parametrize(
+    ("facts", "cause", "fails_over"),
+    [
+        (ClusterFacts("n1", {}, wait_reason="no standby"), "writes_blocked", False),
+        (ClusterFacts(None, {}), "no_primary", True),
+        (ClusterFacts(None, {}, wait_reason="no quorum"), "no_primary", False),
+        (ClusterFacts("n1", {}, failure=("storage stalled", "")), "storage_stalled", True),
+        (ClusterFacts(None, {}, is_primary_unknown=True), None, None),
+    ],
+)
+def test_outage_promises_a_failover_unless_it_is_blocked(
+    facts: ClusterFacts, cause: str | None, fails_over: bool | None
+) -> None:
+    assert [(p.code, bool(p.action)) for p in find_problems(facts)] == ([(cause, fails_over)] if cause else [])
 
 
 def test_outage_comes_first_and_names_the_blocker() -> None:

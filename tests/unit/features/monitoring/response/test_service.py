@@ -235,7 +235,7 @@ async def test_evidence_is_shared_only_while_it_is_recent_and_compares_the_rates
     async def collect(delay_s: float) -> float | None:
         await asyncio.sleep(delay_s)
         server = (await node.responder.collect_evidence()).server
-        return server and server.cpus
+        return None if server is None else server.cpus
 
     node = Node(monkeypatch)
     monkeypatch.setattr(queries, "sample_server", sample_server)
@@ -248,4 +248,5 @@ async def test_evidence_is_shared_only_while_it_is_recent_and_compares_the_rates
             node.report = replace(node.report, position=at(1, lsn))
             await asyncio.sleep(10)
         evidence = await node.responder.collect_evidence()
-    assert (evidence.wal_bytes_per_s, evidence.server_error) == (pytest.approx((100, 10)), "stopped")
+    assert list(evidence.wal_bytes_per_s or ()) == pytest.approx([100, 10])
+    assert evidence.server_error == "stopped"

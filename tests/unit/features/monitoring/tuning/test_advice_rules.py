@@ -1,12 +1,14 @@
 """The thresholds of `holdfast check tuning` (docs/admin/advice.md), from both sides, and the SQL that it advises."""
 
+import contextlib
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.model.findings import Finding
-from holdfast.features.monitoring.advisor import capacity_rules, index_rules, vacuum_rules
+from holdfast.features.monitoring.advisor import advice, capacity_rules, index_rules, operations, vacuum_rules
 from holdfast.features.monitoring.advisor.facts import (
     LOCK_TIMEOUT_SQL,
     ClusterFacts,
@@ -22,6 +24,9 @@ from holdfast.features.monitoring.advisor.facts import (
     XminHolder,
 )
 from holdfast.features.monitoring.advisor.types import IndexProposal
+from tests.support.agent.context import fake, returning
+from tests.support.ha.builders import make_state
+from tests.support.ha.event_histories import event
 
 MIB, GIB, PAGE, WEEK_S = 2**20, 2**30, 8192, 7 * 86_400
 RULES = [
@@ -361,7 +366,7 @@ def test_each_missing_index_is_advised_once_and_explains_the_scans() -> None:
     ],
 )
 def test_cache_is_enlarged_only_if_that_can_help(data_mib: int, server: dict[str, int], expected: str | None) -> None:
-    facts = build(replace(TABLE, size_bytes=data_mib * MIB, rows=1e9), **{"blocks_read": 2**21, **server})  # type: ignore[arg-type]
+    facts = build(replace(TABLE, size_bytes=data_mib * MIB, rows=1e9), **{"blocks_read": 2**21, **server})
     facts.servers = dict(reversed(facts.servers.items()))
     assert [finding.commands[0].split()[-1] for finding in find(facts)] == ([expected] if expected else [])
 
@@ -395,3 +400,89 @@ def test_samples_of_the_writers(samples: list[list[WriterSample]], cpus: int, ex
     facts = replace(build(TABLE, cpus=cpus), samples=samples)
     assert list_codes(facts) == expected
     assert all("s.t" in finding.subject + finding.message for finding in find(facts))
+
+
+class Servers:
+    """The answers of n1, the primary, and n2. An answer in `changed` replaces that of a method on a node."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.changed: dict[tuple[str, str], object] = {}
+        self.cluster = fake(nodes=("n1", "n2"), read_cluster_state=returning(make_state))
+        proposal = IndexProposal("shop", "s", "t", ("a",), 100, 1, MIB).to_detail()
+        events = [
+            event(at_ms, "n1", "index.suggested", 1, statement_id=key, proposal=proposal, stopped=count)
+            for at_ms, key, count in ((1, "a1", 5), (2, "b2", None), (3, "a1", 7))
+        ]
+        monkeypatch.setattr(operations, "read_events", returning(lambda _: ([event(0, "n1", "other", 1), *events], [])))
+        for module in (advice, operations):
+            monkeypatch.setattr(module, "start_worker", self._start_worker)
+
+    def _start_worker(self, cluster: object, node: str, *, read_only: bool) -> object:
+        assert read_only
+        closed = replace(AGE, name="template0", allows_connections=False)
+        answers = {
+            "read_server": replace(SERVER, is_standby=node != "n1", databases=(closed, AGE, replace(AGE, name="crm"))),
+            "sample_writers": [],
+            "count_scans": ScanCounts(WEEK_S, {}),
+            "list_tables": [DEBT if node == "n1" else TABLE],
+            "list_indexes": [],
+            "list_sequences": [],
+            "analyze_statements": StatementAnalysis(),
+            "describe_table": None,
+        } | {method: answer for (name, method), answer in self.changed.items() if name == node}
+        reader = fake(**{method: returning(lambda *args, a=answer: a) for method, answer in answers.items()})
+        return contextlib.nullcontext(fake(open=returning(lambda kind, database: reader)))
+
+
+@pytest.mark.parametrize(
+    ("node", "method", "unchecked"),
+    [
+        ("n2", "list_tables", []),
+        ("n2", "read_server", ["shared_buffers n2", "unused_index n2"]),
+        ("n2", "count_scans", ["unused_index database crm on n2", "unused_index database shop on n2"]),
+        ("n1", "analyze_statements", ["missing_index n1"]),
+        ("n1", "sample_writers", ["hot_rows n1", "sharding n1", "write_headroom n1"]),
+    ],
+)
+async def test_failed_query_leaves_only_its_checks_unknown(
+    monkeypatch: pytest.MonkeyPatch, node: str, method: str, unchecked: list[str]
+) -> None:
+    servers = Servers(monkeypatch)
+    servers.changed[node, method] = PostgresError("refused")
+    findings = await advice.advise(servers.cluster)
+    assert sorted(f"{f.code} {f.subject}" for f in findings if f.message == "refused") == unchecked
+    assert sorted(str(f.database) for f in findings if f.code == "vacuum_debt") == ["crm", "shop"]
+
+
+@pytest.mark.parametrize(
+    ("node", "answer"),
+    [("n1", PostgresError("down")), ("n1", replace(SERVER, is_standby=True)), ("n2", ConfigurationError("no token"))],
+)
+async def test_advice_needs_the_primary_and_the_right_to_ask(
+    monkeypatch: pytest.MonkeyPatch, node: str, answer: object
+) -> None:
+    servers = Servers(monkeypatch)
+    servers.changed[node, "read_server"] = answer
+    with pytest.raises(HoldfastError):
+        await advice.advise(servers.cluster)
+
+
+async def test_newest_suggestion_is_offered_while_its_index_is_known_to_be_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    servers = Servers(monkeypatch)
+    cluster = servers.cluster
+    assert [(s.id, s.cancel_count) for s in await operations.read_indexes(cluster)] == [("a1", 7), ("b2", 0)]
+    covered = fake(indexes=[fake(is_valid=True, is_full_btree=True, columns=("a", "b"))])
+    for table, reason in ((None, "no longer"), (covered, "already"), (PostgresError(""), "not be queried")):
+        servers.changed["n1", "describe_table"] = table
+        with pytest.raises(HoldfastError, match=reason):
+            await operations.find_missing_index(cluster, "a1")
+        assert "missing_index" not in [finding.code for finding in await advice.advise(cluster)]
+    servers.changed["n1", "describe_table"] = fake(indexes=[])
+    assert (await operations.find_missing_index(cluster, "a1")).columns == ("a",)
+    assert "missing_index" in [finding.code for finding in await advice.advise(cluster)]
+    with pytest.raises(ConfigurationError, match="c3"):
+        await operations.find_missing_index(cluster, "c3")
+    cluster.read_cluster_state = returning(lambda: None)
+    assert {s.status for s in await operations.read_indexes(cluster)} == {operations.SuggestionStatus.UNKNOWN}
