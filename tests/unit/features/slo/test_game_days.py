@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.agent.operator_requests import IS_REQUESTER_CONNECTED
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, PostgresError
@@ -24,6 +25,7 @@ from holdfast.features.slo.agent import inject_fault
 from holdfast.features.slo.rules import evaluate_game_day
 from holdfast.features.slo.service import GameDayService
 from holdfast.features.slo.settings import GameDayFault, WeeklySchedule
+from holdfast.features.slo.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
 from holdfast.features.slo.types import (
     GAME_DAYS_DCS_KEY,
     MAX_GAME_DAYS,
@@ -34,7 +36,9 @@ from holdfast.features.slo.types import (
 )
 from holdfast.system.clock import monotonic_ms
 from holdfast_lab.memory_dcs import MemoryDcs
-from tests.support.ha.event_histories import CREATED, SERVING, event, failover
+from tests.support.agent.context import fake, returning
+from tests.support.ha.builders import make_state
+from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
 
 TUESDAY_10_MS = 1000 * calendar.timegm((2026, 12, 22, 10, 0, 0))
 DAY_MS = 86_400_000
@@ -263,3 +267,44 @@ async def test_failed_game_day_suspends_the_schedule_until_the_operator_acts(
         world.agent.policy = DAILY.with_changes({"game_day_schedule": "10:00:01"})
     await advance(2 * DAY_MS + 9000, 3 * DAY_MS + 1000)
     assert (await world.read_results())[-1] == "running"
+
+
+SETTLE_MS = inspection.GAME_DAY_SETTLE_MS
+MEASURED_MS = max(900, 190 + ProxyTimeouts.first_commit_wait_ms) + SETTLE_MS
+"""The age at which the proxies would have recorded the first commit after `failover`."""
+REJOINED = failover(0, "n1", "n2", 2)
+
+
+@pytest.mark.parametrize(
+    ("events", "epoch", "is_healthy", "first_age_ms", "result"),
+    [
+        (REJOINED, 2, True, MEASURED_MS, GameDayResult.PASSED),
+        ([*REJOINED[:-1], replace(REJOINED[-1], at_ms=T0 + 50_000)], 2, True, 50_000 + SETTLE_MS, GameDayResult.PASSED),
+        (REJOINED, 2, False, GAME_DAY_RECOVERY_TIMEOUT_MS + 1, GameDayResult.FAILED),
+        (REJOINED[:-1], 2, True, GAME_DAY_RECOVERY_TIMEOUT_MS + 1, GameDayResult.PASSED),
+        (REJOINED[:-2], 2, True, GAME_DAY_RECOVERY_TIMEOUT_MS + 1, GameDayResult.FAILED),
+        ([], 2, True, GAME_DAY_RECOVERY_TIMEOUT_MS + 1, GameDayResult.FAILED),
+        ([], 1, True, SETTLE_MS, GameDayResult.FAILED),
+    ],
+)
+async def test_result_waits_for_the_recovery_and_its_events(
+    monkeypatch: pytest.MonkeyPatch,
+    events: list[Any],
+    epoch: int,
+    is_healthy: bool,
+    first_age_ms: int,
+    result: GameDayResult,
+) -> None:
+    state = fake(epoch=epoch, leader=make_state().leader, switchover_target=None)
+    cluster = fake(read_cluster_state=returning(lambda: state), read_policy=returning(lambda: DEFAULT_POLICY))
+    log = fake(incidents=build_incidents([CREATED, SERVING, *events]), get_lost_reports=lambda incident: [])
+    monkeypatch.setattr(inspection, "read_status", returning(lambda _: fake(healthy=is_healthy)))
+    monkeypatch.setattr(inspection, "read_incident_log", returning(lambda _: log))
+    start_ms = int(T0)
+    day = GameDay(start_ms, GameDayFault.CRASH, GameDayTrigger.OPERATOR, 1, "n1")
+    assert await inspection.find_result(cluster, day, start_ms + first_age_ms - 1) is None
+    final = await inspection.find_result(cluster, day, start_ms + first_age_ms)
+    assert final is not None
+    assert final.result is result
+    state.switchover_target = "n3"
+    assert await inspection.find_result(cluster, day, start_ms + first_age_ms) is None
