@@ -107,8 +107,13 @@ def test_manual_failover_needs_no_approval(sim: SimulatedCluster) -> None:
     sim.wait(5)
     plan = sim.run("failover --dry-run --json").json
     assert plan | {"steps": []} == {
-        "ok": True, "dry_run": True, "forced": False,
-        "steps": [], "risks": [], "primary": None, "epoch": None,
+        "ok": True,
+        "dry_run": True,
+        "forced": False,
+        "steps": [],
+        "risks": [],
+        "primary": None,
+        "epoch": None,
     }
     sim.run("failover --dry-run").shows("", *(str(n + 1) for n in range(len(plan["steps"]))), "Nothing")
     assert read_state(sim).epoch == 1
@@ -219,7 +224,7 @@ def test_ramp_actions_reach_the_proxies_through_the_dcs(sim: SimulatedCluster) -
 
 
 def test_ramp_is_shown_for_each_proxy_and_port(sim: SimulatedCluster) -> None:
-    idle = {"limit": None, "in_flight": 1, "waiting": 2, "baseline": 30, "ramp": None, "classes": {}}
+    idle: dict[str, object] = {"limit": None, "in_flight": 1, "waiting": 2, "baseline": 30, "ramp": None, "classes": {}}
     ramp = {"held": False, "since_ms": 90_000, "window_s": 300, "percent": 25, "limit": 8, "epoch": 4}
     loaded = ramp | {"held": True, "min_duration_s": 120, "extra_slots": 5, "saturation_signals": ["io_wait_percent"]}
     loaded["server"] = {"sync_wait_ms": 17.0, "io_wait_percent": 60.0, "cache_miss_percent": None}
@@ -230,7 +235,7 @@ def test_ramp_is_shown_for_each_proxy_and_port(sim: SimulatedCluster) -> None:
         "write": idle | {"ramp": loaded, "classes": {"batch": queue | {"over_quota": 13}}},
         "shed": idle | {"shed": {"classes": ["batch"], "since_ms": 5000, "min_duration_s": 9}},
     }
-    running = ProxyResponse(ProxyRecord("p1", "", "", None), {"admission": ports})  # type: ignore[typeddict-item]
+    running = ProxyResponse(ProxyRecord("p1", "", "", None), {"admission": ports})  # type: ignore[arg-type]
     sim.stub(proxy_status, "query_proxies", [running])
     sim.run("traffic ramp show").warns().shows(
         *("proxy p1", "idle no limit 1 2 30"),
