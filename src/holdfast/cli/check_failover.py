@@ -51,24 +51,24 @@ def _format_faults(forecast: ClusterForecast) -> list[str]:
 def _format_forecast(prediction: ClusterForecast) -> list[str]:
     if (region := prediction.region) is not None:
         rpo = f"{region.describe_rpo().removeprefix('RPO ')} ({region.describe_lag()})"
-        return [f"If region {region.peer} were lost now:", *_format_takeover(prediction.on_primary_loss, "  ", rpo)]
+        return [f"If region {region.peer} were lost now:", *_format_takeover(prediction.on_primary_loss, rpo)]
     if prediction.primary is None:
         return [prediction.on_primary_loss.reason, *(f"  {o}" for o in prediction.on_primary_loss.blockers)]
     if prediction.primary_failure is not None:
         return [
             f"The primary {prediction.primary} has failed ({prediction.primary_failure}):",
-            *_format_takeover(prediction.on_primary_loss, "  "),
+            *_format_takeover(prediction.on_primary_loss),
         ]
-    lines = [f"If the primary {prediction.primary} failed now:", *_format_takeover(prediction.on_primary_loss, "  ")]
+    lines = [f"If the primary {prediction.primary} failed now:", *_format_takeover(prediction.on_primary_loss)]
     lines += [f"  at risk    {risk}" for risk in prediction.durability_risks]
     for standby in prediction.on_standby_loss:
         writes = "writes would continue" if standby.writes_continue else "writes would block until a standby is back"
         lines += ["", f"If standby {standby.node} failed now: {writes}. If {prediction.primary} then failed too:"]
-        lines += _format_takeover(standby.subsequent_failover, "  ")
+        lines += _format_takeover(standby.subsequent_failover)
     return lines
 
 
-def _format_takeover(takeover: FailoverForecast, indent: str, region_rpo: str = "") -> list[str]:
+def _format_takeover(takeover: FailoverForecast, region_rpo: str = "") -> list[str]:
     if takeover.candidate is None:
         lines = [f"no standby could be promoted: {takeover.reason}"]
     else:
@@ -78,7 +78,7 @@ def _format_takeover(takeover: FailoverForecast, indent: str, region_rpo: str = 
             f"RTO        {'depends on the operator' if region_rpo else _format_rto(takeover)}",
         ]
     lines += [f"blocker    {blocker}" for blocker in takeover.blockers]
-    return [indent + line for line in lines]
+    return [f"  {line}" for line in lines]
 
 
 def _format_rpo(takeover: FailoverForecast) -> str:
