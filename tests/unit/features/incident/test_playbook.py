@@ -1,5 +1,7 @@
 """Status and evidence of the steps of an incident."""
 
+from typing import Any
+
 import pytest
 
 from holdfast.core.model.event import Event
@@ -16,6 +18,7 @@ from holdfast.features.incident.playbook import (
     RampEvidence,
     ReportEvidence,
     SkipReason,
+    SnapshotEvidence,
     StepState,
     StepStatus,
     VerificationEvidence,
@@ -278,3 +281,16 @@ def test_ramp_is_not_needed_if_every_proxy_with_clients_says_so() -> None:
     for letter in "LE":
         status = steps(events, 31_000)[letter]
         assert (status.state, status.message) == (StepState.NOT_NEEDED, "no ramp was needed: light load")
+
+
+@pytest.mark.parametrize(
+    ("kind", "detail", "expected"),
+    [
+        ("snapshot.done", {"ok": True, "outcome": "s1"}, (StepState.DONE, 200, 700, SnapshotEvidence("s1"))),
+        ("snapshot.done", {"ok": False}, (StepState.NOT_DONE, None, None, None)),
+        ("capture.failed", {"reason": "full"}, (StepState.NOT_DONE, None, 700, None)),
+    ],
+)
+def test_volume_snapshot_stands_in_for_a_capture(kind: str, detail: dict[str, Any], expected: object) -> None:
+    status = steps([*failover(0, "n1", "n2", 2), event(700, "n1", kind, 2, None, duration_ms=500, **detail)])["O"]
+    assert (status.state, status.began_ms, status.ended_ms, status.evidence) == expected
