@@ -3,7 +3,8 @@
 import pytest
 
 from holdfast.core.sql.lexer import remove_literals
-from holdfast.features.monitoring.statements.rules import ENTRIES_MAX, RECENT_S, Counters, StatementHistory
+from holdfast.features.monitoring.statements.rules import ENTRIES_MAX, RECENT_S, Counters, StatementHistory, rank
+from holdfast.features.monitoring.statements.types import StatementOrder
 
 
 def snapshot(
@@ -64,3 +65,15 @@ def test_history_is_bounded() -> None:
 )
 def test_literals_and_comments_are_removed(text: str, expected: str) -> None:
     assert remove_literals(text) == expected
+
+
+def test_each_order_has_its_own_first_statement() -> None:
+    base = Counters("", "app", "app", 10, 0, 10.0, 0, 0, 0, 0, "")
+    statements = [
+        base._replace(id=StatementOrder.MEAN_TIME, calls=1),
+        base._replace(id=StatementOrder.TOTAL_TIME, total_ms=20.0),
+        base._replace(id=StatementOrder.CALLS, calls=20),
+        base._replace(id=StatementOrder.IO, io_bytes=1),
+        base._replace(id=StatementOrder.WAL, wal_bytes=1),
+    ]
+    assert [rank(statements, order)[0].id for order in StatementOrder] == list(StatementOrder)
