@@ -8,6 +8,7 @@ import pytest
 from holdfast.agent import process_control
 from holdfast.agent.process_control import RESTART_SIGNAL, ProcessControl
 from holdfast.core.config.settings import NodeSettings
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.system import daemon
@@ -32,6 +33,7 @@ class Process:
         server = fake(reconfigure=returning(lambda settings, dry_run=False: self.rejection))
         self.control = ProcessControl(self.agent, self.file, lambda: self.file, server)
         sim.routes["n1"].append(self.control.build_route())
+        monkeypatch.setattr(Timeouts, "shutdown_dcs_timeout_ms", 500)
         monkeypatch.setattr(self.agent, "stop", lambda: self.ends.append("stop"))
         monkeypatch.setattr(self.agent, "leave", lambda: self.ends.append("leave"))
         monkeypatch.setattr(process_control, "run_command", returning(lambda *args: self.check))

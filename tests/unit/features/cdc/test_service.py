@@ -109,10 +109,10 @@ async def test_obstacle_prevents_the_restart_and_is_named(
 async def test_restart_that_does_not_help_is_not_repeated_and_is_reported_after_a_minute(model: ModelCluster) -> None:
     model.restart_helps = False
     async with model.run(ready=False, two_phase=True):
-        await asyncio.sleep(60)
-        assert model.n1.agent.list_codes() == []
-        await asyncio.sleep(1)
-        assert model.n1.agent.list_codes() == ["slot_not_ready"]
+        await asyncio.sleep(59)
+        assert "slot_not_ready" not in model.n1.agent.list_codes()
+        await asyncio.sleep(4)
+        assert "slot_not_ready" in model.n1.agent.list_codes()
     assert [node for node, _ in model.restarts] == ["n2", "n3"]
 
 

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -99,7 +100,13 @@ def test_incident_is_compared_with_the_objectives_of_the_policy_or_the_options(f
         assert [value for value in values if value in " ".join(document["against_objectives"])] == values
 
 
-def test_details_have_the_steps_the_phases_and_the_timeline(failed_over: SimulatedCluster) -> None:
+def test_details_have_the_steps_the_phases_and_the_timeline(
+    failed_over: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def wait_for_events(cluster: object, max_interval_s: float) -> AsyncIterator[None]:
+        yield
+
+    monkeypatch.setattr("holdfast.cluster.event_stream.wait_for_events", wait_for_events)
     failed_over.run("incident show 2 --details").shows(
         *("Incident 2", "...", "Probable causes", "...", "Steps", "✓ F done", "...", "phase", "detect 50 ms", "..."),
         *(
