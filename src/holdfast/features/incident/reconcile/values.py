@@ -32,6 +32,8 @@ _ZONE = r"(?P<zone>Z|UTC|GMT|(?P<sign>[+-])(?P<zh>[0-9]{1,2})(?::?(?P<zm>[0-9]{2
 _TIMESTAMP = re.compile(rf"{_DATE}(?:[ Tt]\s*{_TIME}\s*{_ZONE}?)?(?P<era> (?:BC|AD))?\Z", re.IGNORECASE)
 _UUID = re.compile(r"[0-9a-f]{32}\Z")
 _INTEGER_BITS = {"smallint": 16, "integer": 32, "bigint": 64}
+_FLOAT_BOUNDS = {"real": (2.0**-150, 2.0**128 - 2.0**103), "double precision": (0.0, float("inf"))}
+"""The magnitudes that are rounded to zero and to infinity. PostgreSQL rejects both as out of range."""
 
 
 def canonicalize(text: str, type_name: str) -> str | None:
@@ -88,14 +90,15 @@ def _normalize_integer(text: str, type_name: str) -> str | None:
     return number if -limit <= int(number) < limit else None
 
 
-def _normalize_float(text: str, _: str) -> str | None:
+def _normalize_float(text: str, type_name: str) -> str | None:
     infinite = _SPECIAL_NUMBERS.get(text.strip(_WHITESPACE).lower().removeprefix("+"))
     if infinite is not None:
         return infinite
     if _NUMBER.match(text.strip(_WHITESPACE)) is None:
         return None
     value = float(text.strip(_WHITESPACE)) + 0.0  # turns -0.0 into 0.0
-    return None if value in (float("inf"), float("-inf")) else repr(value)
+    low, high = _FLOAT_BOUNDS[type_name.rpartition(".")[2]]
+    return repr(value) if low < abs(value) < high or _normalize_number(text) == "0" else None
 
 
 def _normalize_boolean(text: str, _: str) -> str | None:
