@@ -269,9 +269,11 @@ class FirstResponder:
             if configuration.recycles_wal == is_low or is_reload_pending:
                 configuration.recycles_wal = not is_low
                 is_reload_pending = True
-                with suppress(PostgresError):  # the checkpoint helps without it
+                try:
                     await instance.apply_config()
                     is_reload_pending = False
+                except PostgresError as error:  # the checkpoint helps without it
+                    log.warning("response.wal_not_freed", error=str(error))
             try:
                 if is_low and self._space and disk_rules.count_removable_bytes(self._space) >= _MIN_REMOVABLE_BYTES:
                     await self._checkpoint()
