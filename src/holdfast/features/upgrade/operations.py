@@ -151,9 +151,8 @@ def build_start_steps(procedure: Procedure, upgrade: Upgrade, host: TargetHost |
 
 async def start_upgrade(procedure: Procedure, upgrade: Upgrade, host: TargetHost) -> None:
     """Build the target, or continue to, until it follows the source."""
-    is_started = _LAST_START_STEP in procedure.record.done
     await procedure.run(build_start_steps(procedure, upgrade, host))
-    if not is_started:
+    if procedure.record.resume_command == _RECORD.resume_command:  # otherwise, a later command has run
         await procedure.wait_for_operator("the target follows the source", f"{COMMAND} cutover")
 
 
