@@ -182,8 +182,9 @@ async def abort_upgrade(
         await _check_inactive_cluster(upgrade, upgrade.target)
     steps = build_start_steps(procedure, upgrade, host)
     begun = [step for step in reversed(steps) if step.undo and step.name in procedure.record.begun]
+    # An interrupted rollback has not restored the command. A finish that a rollback could follow has had no effect.
+    await procedure.update(abort_command=_RECORD.abort_command, point_of_no_return=None)
     if not procedure.dry_run:
-        await procedure.update(abort_command=_RECORD.abort_command)  # an interrupted rollback has not restored it
         await end_move(upgrade.source, upgrade.source)
     await procedure.undo(steps, is_aborting=True)
     if not procedure.dry_run:
