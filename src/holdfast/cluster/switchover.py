@@ -193,21 +193,19 @@ async def _request_switchover(
 
 
 async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, target: str | None) -> str:
-    started = False
+    """Wait for the end of a switchover, which the agent has recorded before it answered."""
     wait = Wait(None, poll_s=cluster.timeouts.local_poll_interval_ms / 1000)
     while True:
         with contextlib.suppress(DcsUnavailableError):
             cluster_state = await cluster.read_cluster_state()
-            if cluster_state is not None:
-                started = started or cluster_state.switchover_target is not None or cluster_state.epoch > before.epoch
-                leader = cluster_state.leader
-                if leader is not None and leader.node != before.committed.leader.node:
+            if cluster_state is not None and (leader := cluster_state.leader) is not None:
+                if leader.node != before.committed.leader.node:
                     if target not in (None, leader.node):
                         raise HoldfastError(
                             f"{leader.node} was promoted instead of {target}: see `holdfast incident events`"
                         )
                     return f"{leader.node} is primary of epoch {cluster_state.epoch}"
-                if started and leader is not None and cluster_state.switchover_target is None:
+                if cluster_state.switchover_target is None:
                     raise HoldfastError(
                         f"the switchover was aborted, and {leader.node} remains primary: see `holdfast incident events`"
                     )

@@ -39,7 +39,7 @@ from holdfast.core.model.node_report import NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.dcs.interface import DcsLease
-from holdfast_lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 from tests.support.ha.builders import at, report
 from tests.support.procedures import interruption
 
@@ -47,8 +47,8 @@ STEP_S = 0.04
 STALL_S = 10
 """The client's limit for a wait without progress."""
 END_LSN = 2**30
-_QUERIES = ("/authorize", "/config/check", "/inventory/check")
-"""The POST routes without an effect."""
+_QUERIES = ("/authorize", "/check")
+"""The endings of the POST routes without an effect."""
 _WORKER_QUERIES = ("read_", "list_", "find_", "check_", "wait_", "dump_", "scan_", "follow_")
 
 type Body = dict[str, Any]
@@ -103,6 +103,7 @@ class ModelDcs(MemoryDcs):
             result = await request()
             for observe in self.observers:
                 observe()
+        await asyncio.sleep(0)
         return result
 
     async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
@@ -119,7 +120,11 @@ class ModelDcs(MemoryDcs):
 
     async def _simulate_request(self) -> None:
         interruption.read()
-        await super()._simulate_request()
+        if self._effective_fault() is not DcsFault.NONE:  # the tests make so many requests that yielding is costly
+            await super()._simulate_request()
+
+    async def _simulate_response(self) -> None:
+        pass
 
     def peek(self, key: str) -> bytes | None:
         entry = self.backend._state.entries.get(key)
@@ -136,6 +141,7 @@ class ModelDcs(MemoryDcs):
         return [entry.value for entry in self.backend._list_prefix(prefix).entries]
 
 
+_serialize = cache(NodeRecord.to_json)
 _parse_state = cache(ClusterState.from_json)
 _parse_config = cache(ClusterConfig.from_json)
 _REPORT = report(Member("n1", "00000001"), position=at(1, END_LSN), replay_lsn=Lsn(END_LSN))
@@ -155,6 +161,7 @@ class ModelCluster:
         """The node, path and body of each request that has an effect."""
         self.lines: list[str] = []
         """The progress that commands have reported to `show`."""
+        self._actions: dict[str, Callable[[], object]] = {}
         self.workers: dict[str, Callable[..., object]] = {}
         """By the name of a class, the function that opens its model."""
         self.routes: dict[str, Route] = {
@@ -181,6 +188,12 @@ class ModelCluster:
 
     def show(self, line: str) -> None:
         self.lines.append(line)
+        for start in [start for start in self._actions if line.startswith(start)]:
+            self._actions.pop(start)()
+
+    def on_line(self, start: str, action: Callable[[], object]) -> None:
+        """Do something when a command first shows a line with this beginning."""
+        self._actions[start] = action
 
     def has_shown(self, *facts: str) -> bool:
         return any(all(fact in line for fact in facts) for line in self.lines)
@@ -204,7 +217,7 @@ class ModelCluster:
         role = NodeState.PRIMARY if state and state.leader == node.member else NodeState.STANDBY
         port = 0 if node.is_witness else 5432
         epoch = 0 if state is None else state.epoch
-        record = NodeRecord(node.member, role, epoch, f"{node.name}.{self.name}", port, self.url(node.name)).to_json()
+        record = _serialize(NodeRecord(node.member, role, epoch, f"{node.name}.{self.name}", port, self.url(node.name)))
         self.dcs.store(self.keys.address(node.name), record)
         self.dcs.store(self.keys.node(node.name), record)
 
@@ -385,7 +398,7 @@ class _ModelAgent(AgentClient):
         cluster, node = self._find_host()
         body = options.get("json") or options.get("params") or {}
         route = node.routes.get(f"{method} {path}") or cluster.routes[f"{method} {path}"]
-        if method == "GET" or path in _QUERIES or body.get("dry_run") or body.get("action") == "renew":
+        if method == "GET" or path.endswith(_QUERIES) or body.get("dry_run") or body.get("action") == "renew":
             result = await _complete(route(node, body), timeout_ms)
         else:
             with interruption.change(f"{node.name} {path} {body}", AgentUnavailableError):
