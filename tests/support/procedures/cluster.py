@@ -11,7 +11,7 @@ from contextvars import Context
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from holdfast.agent.worker import ALLOWED_METHODS
 from holdfast.api.agent_client import AgentClient, AgentTimeoutError, AgentUnavailableError, WorkerChannel
@@ -29,6 +29,7 @@ from holdfast.core.model.cluster_state import (
     NodeRecord,
     NodeState,
     Quorum,
+    Region,
 )
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import AffectedSessions
@@ -47,13 +48,29 @@ STEP_S = 0.04
 STALL_S = 10
 """The client's limit for a wait without progress."""
 END_LSN = 2**30
+PROXY_STATUS: Final[dict[str, Any]] = {
+    "version": "0",
+    "serving": True,
+    "dcs_connected": True,
+    "primary": "n1",
+    "switchover_target": None,
+    "findings": [],
+    "login_storm_waiters": 0,
+    "breakers": [],
+    "quarantine": [],
+    "pools": {},
+    "admission": {},
+    "throttling": {"limits": []},
+    "reads": {"standbys": []},
+}
+"""The part of an idle proxy's status that the commands read."""
 _QUERIES = ("/authorize", "/check")
 """The endings of the POST routes without an effect."""
 _WORKER_QUERIES = ("read_", "list_", "find_", "check_", "wait_", "dump_", "scan_", "follow_")
 
 type Body = dict[str, Any]
 type Route = Callable[[ModelNode, Body], object]
-"""Returns a record, a JSON value, a `Reply`, or an awaitable of one."""
+"""Returns a record, a JSON value, a `Reply`, a status with a body, or an awaitable of one."""
 
 
 @dataclass(frozen=True)
@@ -221,6 +238,10 @@ class ModelCluster:
         self.dcs.store(self.keys.address(node.name), record)
         self.dcs.store(self.keys.node(node.name), record)
 
+    def change_record(self, name: str, **changes: Any) -> None:
+        record = NodeRecord.from_json(self.dcs.peek(self.keys.node(name)) or b"")
+        self.dcs.store(self.keys.node(name), replace(record, **changes).to_json())
+
     def add_proxy(self, name: str, status: Callable[[], Body] = dict) -> ProxyRecord:
         record = ProxyRecord(name, f"{name}.{self.name}:6432", f"{name}.{self.name}:6433", self.url(name))
         self.hosts[self.url(name)] = self, ModelNode(name, routes={"GET /status": lambda node, body: status()})
@@ -264,6 +285,9 @@ class ModelCluster:
 
     def set_num_sync(self, num_sync: int) -> None:
         self.state = self.state.with_quorum(replace(self.state.committed.quorum, num_sync=num_sync))
+
+    def make_standby_region(self, *, is_fenced: bool = False) -> None:
+        self.state = self.state.demote_region(Region(0, 1, "dr", "dr-id", (), is_fenced=is_fenced))
 
     def begin_failover(self) -> None:
         self.state = self.state.open_epoch()
@@ -314,6 +338,7 @@ class ModelCluster:
             standbys = filter(self.is_streaming, self.nodes.values())
             replicas = tuple(ReplicaReport(standby.member, "streaming", Lsn(END_LSN)) for standby in standbys)
             fields |= {"status": ServerStatus.PRIMARY, "observed_state": "writable", "replicas": replicas}
+            fields["synchronous_standby_names"] = str(state.committed.quorum)
         return replace(_REPORT, **fields | node.report)
 
     def _build_config_status(self, node: ModelNode) -> NodeConfigStatus:
@@ -392,24 +417,37 @@ class _ModelAgent(AgentClient):
             raise AgentUnavailableError("connection refused")
         return host
 
+    async def _serve(self, method: str, path: str, timeout_ms: int | None, body: Body) -> object:
+        cluster, node = self._find_host()
+        route = node.routes.get(f"{method} {path}") or cluster.routes[f"{method} {path}"]
+        if method == "GET" or path.endswith(_QUERIES) or body.get("dry_run") or body.get("action") == "renew":
+            return await _complete(route(node, body), timeout_ms)
+        name = f"{node.name} {path} {body.get('operation') or body.get('action') or ''}"
+        with interruption.change(name, AgentUnavailableError):
+            cluster.requests.append((node.name, path, body))
+            return await _complete(route(node, body), timeout_ms)
+
     async def _request(
         self, method: str, path: str, timeout_ms: int | None = None, **options: Any
     ) -> tuple[int, bytes]:
-        cluster, node = self._find_host()
-        body = options.get("json") or options.get("params") or {}
-        route = node.routes.get(f"{method} {path}") or cluster.routes[f"{method} {path}"]
-        if method == "GET" or path.endswith(_QUERIES) or body.get("dry_run") or body.get("action") == "renew":
-            result = await _complete(route(node, body), timeout_ms)
-        else:
-            with interruption.change(f"{node.name} {path} {body}", AgentUnavailableError):
-                cluster.requests.append((node.name, path, body))
-                result = await _complete(route(node, body), timeout_ms)
-        if isinstance(result, Reply):
-            return result.status, json.dumps({"ok": result.status == 200, "message": result.message}).encode()
-        return 200, result.to_json() if isinstance(result, JsonRecord) else json.dumps(result).encode()
+        return _encode(await self._serve(method, path, timeout_ms, options.get("json") or options.get("params") or {}))
+
+    async def _get[T](self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None, **options: Any) -> T:
+        result = await self._serve("GET", path, timeout_ms, {})
+        if isinstance(result, JsonRecord | dict):  # the conversion to JSON and back would take most of a test's time
+            return cast(T, result)
+        return await super()._get(path, parse, timeout_ms, **options)
 
     async def connect_worker(self, path: str = "") -> WorkerChannel:
         return cast(WorkerChannel, _ModelChannel(self._find_host()[0]))
+
+
+def _encode(result: object) -> tuple[int, bytes]:
+    if isinstance(result, tuple):
+        return result
+    if isinstance(result, Reply):
+        return result.status, json.dumps({"ok": result.status == 200, "message": result.message}).encode()
+    return 200, result.to_json() if isinstance(result, JsonRecord) else json.dumps(result).encode()
 
 
 async def _complete(result: object, timeout_ms: int | None) -> object:

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar, copy_context
 from enum import StrEnum
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
 import pytest
@@ -119,14 +119,21 @@ def simulated[**P](test: Test[P]) -> Callable[P, None]:
     return in_simulated_time(run)
 
 
-def at_every_change[**P](*faults: Fault) -> Callable[[Test[P]], Callable[P, None]]:
-    """Repeat a test, whose argument ``interruption`` moves to the next change until the command has no more."""
+def at_every_change[**P](*faults: Fault, stride: int = 1) -> Callable[[Test[P]], Callable[P, None]]:
+    """Repeat a test, whose argument ``interruption`` moves to the next change until the command has no more.
+
+    The cost grows with the square of their number. With a ``stride``, only the extended tier tries every change.
+    """
+    faults = faults or (Fault.KILLED, Fault.REFUSED, Fault.RESPONSE_LOST)
+    cases = [pytest.param((fault, stride), id=fault) for fault in faults]
+    if stride > 1:
+        cases += [pytest.param((fault, 1), id=f"{fault}-everywhere", marks=pytest.mark.extended) for fault in faults]
 
     def decorate(test: Test[P]) -> Callable[P, None]:
         @functools.wraps(test)
         def run(*args: P.args, **kwargs: P.kwargs) -> None:
-            fault = Fault(str(kwargs["interruption"]))
-            for index in itertools.count():
+            fault, step = cast("tuple[Fault, int]", kwargs["interruption"])
+            for index in itertools.count(step - 1, step):
                 kwargs["interruption"] = interruption = Interruption(fault, index)
                 try:
                     simulated(test)(*args, **kwargs)
@@ -134,11 +141,10 @@ def at_every_change[**P](*faults: Fault) -> Callable[[Test[P]], Callable[P, None
                     error.add_note(f"{fault} at the last of these changes: {interruption.changes[: index + 1]}")
                     raise
                 if len(interruption.changes) <= index:
-                    assert index, "the command has changed nothing"
+                    assert index >= step, "the command was never interrupted"
                     return
 
-        default = (Fault.KILLED, Fault.REFUSED, Fault.RESPONSE_LOST)
-        parametrized: Callable[P, None] = pytest.mark.parametrize("interruption", faults or default)(run)
+        parametrized: Callable[P, None] = pytest.mark.parametrize("interruption", cases)(run)
         return parametrized
 
     return decorate

@@ -1,44 +1,214 @@
-"""The client's view of a cluster's health."""
+"""The client's view of a modelled cluster, and the requests that any agent can answer."""
 
-from dataclasses import replace
-from pathlib import Path
-from unittest.mock import AsyncMock
+import asyncio
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
-from holdfast.api.client import ClusterClient
-from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.settings import ClientApiSettings, ClientSettings, DcsSettings
-from holdfast.core.model.cluster_state import LeaderConfiguration, Member, NodeRecord, NodeState, Quorum
-from holdfast.core.model.node_report import ReplicaReport
+from holdfast.api.agent_client import AgentReply, AgentTimeoutError, AgentUnavailableError
+from holdfast.api.events import read_events
+from holdfast.api.requests import record_audit_event, send_request
+from holdfast.core.model.cluster_state import NodeState, Quorum
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.core.model.event import Event
+from holdfast.core.model.node_report import NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.core.model.topology import ClusterTopology
-from tests.support.ha.builders import make_state, report
+from holdfast_lab.memory_dcs import DcsFault
+from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Route, disconnect, refuse
+from tests.support.procedures.interruption import lasting, refused, simulated
 
-NOWHERE = "http://127.0.0.1:1"
+Change = Callable[[ModelCluster], object]
+
+
+def keep_n3_out(cluster: ModelCluster) -> None:
+    cluster.state = cluster.state.with_quorum(Quorum(frozenset({cluster.nodes["n2"].member}), 1))
+
+
+def see_n3_catch_up(cluster: ModelCluster) -> None:
+    states = {"n2": "streaming", "n3": "catchup"}
+    replicas = tuple(ReplicaReport(cluster.nodes[name].member, state, None) for name, state in states.items())
+    cluster.nodes["n1"].report["replicas"] = replicas
+
+
+async def time_out(node: ModelNode, body: Body) -> None:
+    await asyncio.sleep(25)
+    raise AgentTimeoutError("timed out")
 
 
 @pytest.mark.parametrize(
-    ("num_sync", "state", "is_healthy"), [(1, "streaming", False), (2, "catchup", False), (2, "streaming", True)]
+    ("size", "change", "is_healthy"),
+    [
+        (3, lambda c: None, True),
+        (3, lambda c: c.add_host("n9"), True),
+        (3, ModelCluster.lose_state, False),
+        (3, ModelCluster.begin_failover, False),
+        (3, lambda c: c.dcs.set_fault(DcsFault.REFUSED), False),
+        (3, keep_n3_out, False),
+        (3, see_n3_catch_up, False),
+        (3, lambda c: (c.set_policy(durability="degrading"), c.set_num_sync(0)), False),
+        (3, lambda c: (c.set_policy(durability="asynchronous"), c.set_num_sync(0)), True),
+        (3, lambda c: setattr(c.nodes["n1"], "is_agent_up", False), False),
+        (3, lambda c: setattr(c.nodes["n3"], "is_agent_up", False), False),
+        (3, lambda c: c.nodes["n3"].report.update(status=ServerStatus.UNRESPONSIVE), False),
+        (3, lambda c: c.nodes["n3"].report.update(streaming=False), False),
+        (3, lambda c: c.nodes["n3"].report.update(is_wal_verified=False), False),
+        (3, lambda c: c.nodes["n3"].report.update(isolation_reason="cut off"), False),
+        (3, lambda c: c.dcs.store(c.keys.node("n3"), None), False),
+        (3, lambda c: c.change_record("n3", state=NodeState.PRIMARY), False),
+        (3, lambda c: c.change_record("n1", state=NodeState.STANDBY), False),
+        (5, lambda c: None, False),
+        (5, lambda c: c.set_num_sync(2), True),
+        (1, lambda c: None, True),
+        (1, lambda c: setattr(c.nodes["n1"], "is_running", False), False),
+        (3, ModelCluster.make_standby_region, True),
+        (3, lambda c: (c.make_standby_region(), c.change_record("n3", epoch=0)), False),
+        (3, lambda c: (c.make_standby_region(), c.nodes["n3"].report.update(streaming=False)), False),
+        (3, lambda c: (c.make_standby_region(), setattr(c.nodes["n3"], "is_agent_up", False)), False),
+    ],
 )
-async def test_five_nodes_are_healthy_only_when_two_standbys_confirm_commits_and_the_primary_sees_all(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_sync: int, state: str, is_healthy: bool
+@simulated
+async def test_cluster_is_healthy_only_if_every_node_takes_part(size: int, change: Change, is_healthy: bool) -> None:
+    cluster = ModelCluster(size=size, witnesses=int(size == 3))
+    change(cluster)
+    with lasting(0 if is_healthy else 0.1, 0.06):
+        assert await cluster.client.wait_until_healthy(0.1) is is_healthy
+
+
+def stop(cluster: ModelCluster, goal_state: str = "stop") -> None:
+    for node in cluster.nodes.values():
+        node.is_running = False
+    cluster.nodes["n3"].report["goal_state"] = goal_state
+
+
+@pytest.mark.parametrize(
+    ("change", "primary", "has_started"),
+    [
+        (lambda c: None, "n1", True),
+        (stop, None, False),
+        (ModelCluster.begin_failover, None, False),
+        (ModelCluster.lose_state, None, False),
+        (lambda c: setattr(c.nodes["n1"], "is_agent_up", False), None, False),
+        (lambda c: c.dcs.set_fault(DcsFault.REFUSED), None, False),
+        (ModelCluster.make_standby_region, None, True),
+        (lambda c: (c.make_standby_region(), stop(c)), None, False),
+        (lambda c: (c.make_standby_region(), c.hosts.clear()), None, False),
+        (lambda c: (c.make_standby_region(), stop(c, "region_fenced")), None, True),
+    ],
+)
+@simulated
+async def test_primary_serves_only_if_its_agent_confirms_it(change: Change, primary: Any, has_started: bool) -> None:
+    cluster = ModelCluster()
+    change(cluster)
+    assert (await cluster.client.find_serving_primary(), await cluster.client.has_started()) == (primary, has_started)
+
+
+@simulated
+async def test_absent_primary_is_told_from_an_unknown_one() -> None:
+    cluster = ModelCluster()
+    stop(cluster)
+    with refused("back up", "no primary"):
+        await cluster.client.require_serving_primary("back up")
+    with lasting(STALL_S), refused("timed out"):
+        await cluster.client.wait_until_serving(cluster.show)
+    cluster.routes["GET /primary"] = time_out
+    with lasting(75), refused("back up", "unknown", error=AgentUnavailableError):
+        await cluster.client.require_serving_primary("back up")
+    cluster.dcs.store(cluster.keys.cluster_state, b"damaged")
+    await cluster.client.require_primary_region("back up")
+
+
+@pytest.mark.parametrize(
+    ("routes", "expected"),
+    [
+        ((disconnect, time_out, refuse("done", 200)), "done"),
+        ((refuse("", 503), refuse("done", 200), refuse("too late")), "done"),
+        ((refuse("", 503), refuse("it is paused"), refuse("too late", 200)), ("it is paused",)),
+        ((refuse("", 503), time_out, disconnect), ("to n2 timed out", "may have taken effect")),
+        ((refuse("", 503), disconnect, refuse("", 503)), ("not applied", "n1, n3")),
+        ((disconnect, disconnect, disconnect), ("no agent",)),
+    ],
+)
+@simulated
+async def test_request_goes_to_the_first_agent_that_is_ready(routes: tuple[Route, ...], expected: Any) -> None:
+    cluster = ModelCluster()
+    for node, route in zip(cluster.nodes.values(), routes, strict=True):
+        node.routes["POST /pause"] = route
+    if isinstance(expected, str):
+        assert await send_request(cluster.client, "/pause", {}) == expected
+        return
+    with refused(*expected):
+        await send_request(cluster.client, "/pause", {})
+
+
+@simulated
+async def test_audit_event_has_the_epoch_and_its_failure_does_not_fail_the_command() -> None:
+    cluster = ModelCluster()
+    await record_audit_event(cluster.client, "first", node="n2")
+    cluster.lose_state()
+    await record_audit_event(cluster.client, "second")
+    cluster.dcs.store(cluster.keys.cluster_state, b"damaged")
+    await record_audit_event(cluster.client, "third")
+    events, is_from_dcs = await read_events(cluster.client)
+    assert [(e.kind, e.epoch, e.is_audited) for e in events] == [("first", 1, True), ("second", 0, True)]
+    assert (is_from_dcs, events[0].detail["node"]) == (True, "n2")
+    assert events[0].at_ms == pytest.approx(events[0].time_ms, abs=60_000)
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+    await record_audit_event(cluster.client, "fourth")
+
+
+@simulated
+async def test_events_come_from_the_agents_while_etcd_is_unavailable() -> None:
+    cluster = ModelCluster()
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+    cluster.routes["GET /events"] = disconnect
+    with refused("any agent", error=DcsUnavailableError):
+        await read_events(cluster.client)
+    events = Event(1, "n3", "first", 1), Event(2, "n2", "second", 1)
+    cluster.nodes["n3"].routes["GET /events"] = lambda node, body: (200, events[0].to_json())
+    cluster.nodes["n2"].routes["GET /events"] = lambda node, body: (200, events[1].to_json())
+    assert await read_events(cluster.client) == (events, False)
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "body", "expected"),
+    [
+        ("submit", 409, b'{"ok": false, "message": "no"}', AgentReply(409, False, "no")),
+        ("submit", 200, b"[1]", AgentReply(200, False, "[1]")),
+        ("submit", 502, b" ", AgentReply(502, False, "None")),
+        ("submit", 200, b"<html>", AgentUnavailableError),
+        ("submit", 403, b"{}", ConfigurationError),
+        ("get", 200, b"{}", AgentUnavailableError),
+        ("get", 401, b"", AgentUnavailableError),
+        ("call", 400, b'{"message": "no"}', PostgresError),
+        ("call", 421, b'{"message": "no"}', PostgresError),
+        ("call", 503, b"{}", AgentUnavailableError),
+        ("call", 503, b"<html>", AgentUnavailableError),
+        ("call", 200, b"{}", AgentUnavailableError),
+        ("call", 500, b'{"message": "no"}', AgentUnavailableError),
+        ("outcome", 400, b'{"message": "no"}', ConfigurationError),
+        ("outcome", 400, b"[]", ConfigurationError),
+        ("outcome", 503, b"{}", HoldfastError),
+        ("outcome", 503, b"\xff", HoldfastError),
+        ("lost", 200, b"[{}]", AgentUnavailableError),
+    ],
+)
+@simulated
+async def test_unusable_response_raises_the_documented_error(
+    method: str, status: int, body: bytes, expected: Any
 ) -> None:
-    primary, *standbys = members = [Member(f"n{number}", f"{number:08}") for number in range(1, 6)]
-    nodes = tuple(member.node for member in members)
-    committed = LeaderConfiguration(primary, 1, Quorum(frozenset(standbys), num_sync))
-    roles = {member: NodeState.PRIMARY if member == primary else NodeState.STANDBY for member in members}
-    (token_file := tmp_path / "token").write_text("t" * 32)
-    settings = ClientSettings(api=ClientApiSettings(token_file=token_file), dcs=DcsSettings(endpoints=(NOWHERE,)))
-    client = ClusterClient(settings, ClusterTopology("main", nodes))
-    reports = {member.node: report(member, status=ServerStatus.STANDBY, streaming=True) for member in standbys}
-    replicas = tuple(ReplicaReport(m, state if m.node == "n5" else "streaming", None) for m in standbys)
-    reports[primary.node] = report(primary, status=ServerStatus.PRIMARY, replicas=replicas)
-    for method, result in {
-        "read_cluster_state": replace(make_state(), voters=nodes, committed=committed),
-        "read_policy": DEFAULT_POLICY,
-        "fetch_reports": reports,
-        "node_records": {m.node: NodeRecord(m, role, 1, "127.0.0.1", 5432, NOWHERE) for m, role in roles.items()},
-    }.items():
-        monkeypatch.setattr(client, method, AsyncMock(return_value=result))
-    assert await client.wait_until_healthy(0) is is_healthy
+    cluster = ModelCluster(size=1)
+    for route in ("POST /x", "GET /x", "GET /outcome", "GET /lost"):
+        cluster.routes[route] = lambda *_: (status, body)
+    agent = cluster.client.agent_client("n1")
+    requests: dict[str, Callable[[], Any]] = {
+        "submit": lambda: agent.submit("/x", {}),
+        "get": lambda: agent.get("/x", NodeReport.from_json),
+        "call": lambda: agent.call("GET", "/x", NodeReport.from_json, PostgresError, 0),
+        "outcome": lambda: agent.fetch_outcome({}, 0),
+        "lost": agent.fetch_lost_reports,
+    }
+    try:
+        assert await requests[method]() == expected
+    except HoldfastError as error:
+        assert type(error) is expected  # noqa: PT017

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -11,9 +12,11 @@ from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
 from holdfast.api.procedure.hold import HoldError
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, UNCONDITIONAL_DRAIN, ClientBackend, DrainOptions, describe_affected
-from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
-from holdfast_lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
+from tests.support.procedures.cluster import ModelDcs
+from tests.support.procedures.interruption import lasting, refused, simulated
 from tests.support.simulated_time import in_simulated_time, running
 
 KEYS = DcsKeys("main")
@@ -147,3 +150,114 @@ async def test_backlog_of_a_report_is_replayed_before_the_hold_and_a_later_confl
     blocked.append("n3")
     async with drain.hold("a test", 1000):
         assert drain.notices == ["may interrupt the transactions on standby n3, which block its WAL replay"]
+
+
+IDLE = ClientBackend(7, "app", "shop", "", "idle in transaction", "1", 9000)
+
+
+class Server:
+    """A server with fixed sessions, and a proxy that gives ``answer`` to each request at once."""
+
+    def __init__(self, *backends: ClientBackend, may_replay: bool = False) -> None:
+        self.dcs = ModelDcs("main")
+        self.list_backends = AsyncMock(return_value=list(backends))
+        self.answer: HoldAcknowledgement | None = HoldAcknowledgement((), {7: ()})
+        self.requests: list[HoldRequest] = []
+        self.dcs.store(f"{KEYS.proxy_epochs}p1/1", b"")
+        self.dcs.observers.append(self._acknowledge)
+        self.drained = DrainedServer("n1", self.dcs, KEYS, self.list_backends, may_replay=may_replay)
+
+    def _acknowledge(self) -> None:
+        self.requests += map(HoldRequest.from_json, self.dcs.list_values(KEYS.holds))
+        if self.answer is not None:
+            self.dcs.store(KEYS.hold_acknowledgement(self.requests[-1].lease_id, "p1"), self.answer.to_json())
+
+    async def drain(self, options: DrainOptions = DrainOptions(2)) -> Drain:  # noqa: B008
+        drain = Drain(self.drained, options, 8)
+        await drain.wait_for_long_work()
+        async with drain.hold("a test", 1000, epoch=3):
+            return drain
+
+
+@pytest.mark.parametrize(
+    ("backend", "may_replay", "is_replayed"),
+    [
+        (IDLE, True, True),
+        (IDLE, False, False),
+        (replace(IDLE, pid=8), True, False),
+        (replace(IDLE, state="active"), True, False),
+    ],
+)
+@simulated
+async def test_long_idle_transaction_is_not_awaited_if_a_proxy_can_replay_it(
+    backend: ClientBackend, may_replay: bool, is_replayed: bool
+) -> None:
+    server = Server(backend, may_replay=may_replay)
+    server.answer = HoldAcknowledgement((), {7: ()}, (7,))
+    await server.drained.describe_sessions()
+    asked = (backend.pid,) * backend.is_idle_in_transaction
+    assert [(r.surveyed_node, r.database, r.replay_pids) for r in server.requests] == [
+        ("n1", "", asked if may_replay else None)
+    ]
+    if not is_replayed:
+        with lasting(2), refused("2 s", error=DrainError):
+            await server.drain()
+        return
+    with lasting(0, 0):
+        assert (await server.drain()).notices == [backend.describe_replay()]
+    request = server.requests[-1]
+    assert request == HoldRequest(request.lease_id, "a test", None, None, 10_000, 10_000, False, 3, None, 6000, (7,))
+
+
+@simulated
+async def test_survey_ends_a_batch_that_has_only_prepared_statements() -> None:
+    server = Server(replace(IDLE, state="active", is_in_batch=True))
+    server.dcs.observers.append(server.list_backends.return_value.clear)
+    with lasting(0, 0):
+        assert (await server.drain()).lost_work == []
+
+
+@simulated
+async def test_survey_of_a_silent_proxy_or_without_etcd_has_a_missing_answer() -> None:
+    server = Server()
+    assert (await server.drained.describe_sessions(), server.requests) == ([], [])
+    server.answer = None
+    with lasting(10):
+        assert await server.drained.survey_proxies() == [None]
+    server.dcs.set_fault(DcsFault.REFUSED)
+    assert await server.drained.survey_proxies() == [None]
+
+
+@simulated
+async def test_unknown_sessions_and_unfinished_requests_are_given_up_only_with_consent() -> None:
+    server = Server()
+    server.answer = HoldAcknowledgement(("client 10.0.0.1",))
+    with lasting(1, 0.1), refused("client 10.0.0.1", error=DrainError):
+        await server.drain(DrainOptions(timeout_s=1))
+    server.list_backends.side_effect = PostgresError("no response")
+    with refused("n1", "no response", error=PostgresError):
+        await server.drain()
+    await server.drain(DrainOptions(timeout_s=1, terminate_sessions=True))
+
+
+@simulated
+async def test_block_is_not_entered_after_the_hold_has_expired_unless_loss_is_accepted() -> None:
+    async def stall_during_hold() -> list[ClientBackend]:
+        await asyncio.sleep(4 * len(server.dcs.list_values(KEYS.holds)))
+        return []
+
+    server = Server()
+    server.list_backends.side_effect = stall_during_hold
+    with refused("expired", error=HoldError):
+        await server.drain()
+    await server.drain(UNCONDITIONAL_DRAIN)
+
+
+@pytest.mark.parametrize(("age_ms", "expected"), [(999, False), (1000, True)])
+@simulated
+async def test_check_learns_whether_the_drain_has_waited(age_ms: int, expected: bool) -> None:
+    server = Server()
+    server.list_backends.side_effect = [[replace(IDLE, age_ms=age_ms)], []]
+    calls: list[bool] = []
+    await Drain(server.drained, DEFAULT_DRAIN, 8, calls.append).wait_for_long_work()
+    assert calls == [expected, expected]

@@ -1,24 +1,29 @@
 """The procedure runner on the in-memory DCS."""
 
 import asyncio
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import combinations_with_replacement
 from typing import Any
 
 import pytest
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure import runner
-from holdfast.api.procedure.rules import describe_status
-from holdfast.api.procedure.runner import ProcedureConflictError, list_procedures, open_procedure, read_procedure
-from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep
+from holdfast.api.procedure.rules import describe_status, excludes_procedure, excludes_runner
+from holdfast.api.procedure.runner import ProcedureConflictError, list_procedures, open_procedure
+from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep, RunnerRecord
 from holdfast.core.config.timeouts import ProcedureTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.interface import DcsLease
-from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from tests.support.dcs.cluster_client import create_client
+from tests.support.procedures import interruption as requests
+from tests.support.procedures.cluster import ModelCluster
+from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
 
 MIGRATION = ProcedureRecord(ProcedureKind.MIGRATION, "shop", "the migration", "go on", "give up")
 
@@ -174,23 +179,6 @@ async def test_command_stops_if_another_takes_over_its_expired_lease(operator: O
         await lose_lease()
 
 
-async def test_write_with_lost_response_is_repeated(operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
-    dcs, losses = operator.cluster.dcs(), iter([True, False, False, True])
-    swap = dcs.compare_and_swap
-
-    async def lose_response(*arguments: Any) -> int | None:
-        revision = await swap(*arguments)
-        if next(losses, False):
-            raise DcsUnavailableError("timed out")
-        return revision
-
-    monkeypatch.setattr(dcs, "compare_and_swap", lose_response)
-    await operator.run()
-    assert operator.calls == ["a", "b", "c"]
-    assert await read_procedure(operator.cluster, ProcedureKind.MIGRATION, "shop") is None
-    assert [event.kind for event in await operator.cluster.events()] == ["procedure.started", "procedure.finished"]
-
-
 @pytest.mark.parametrize("kind", ProcedureKind)
 async def test_procedure_is_forgotten_only_while_no_command_runs_it(operator: Operator, kind: ProcedureKind) -> None:
     record = replace(MIGRATION, kind=kind)
@@ -222,3 +210,118 @@ async def test_upgrade_that_can_still_move_clients_is_forgotten_only_by_force(op
         await operator.forget(record)
     await operator.forget(record, force=True)
     assert await operator.status() == []
+
+
+class Effects(ModelCluster):
+    """Three steps, each of which needs the effect of the previous one. The last cannot be undone."""
+
+    def __init__(self) -> None:
+        super().__init__(size=1)
+        self.applied: list[str] = []
+        self.steps = [ProcedureStep(n, n, partial(self._do, n), partial(self._undo, n), n == "c") for n in "abc"]
+
+    async def _do(self, name: str) -> None:
+        with requests.change(name, HoldfastError):
+            self.applied += [] if self.applied[-1:] == [name] else [name]
+        assert "abc".startswith("".join(self.applied))
+
+    async def _undo(self, name: str) -> None:
+        with requests.change(f"-{name}", HoldfastError):
+            assert name != "c"
+            assert name not in self.applied[:-1]
+            self.applied = [other for other in self.applied if other != name]
+
+    async def run(self, count: int = 3) -> None:
+        async with open_procedure(self.client, MIGRATION, self.show) as procedure:
+            await procedure.run(self.steps[:count])
+            if count == 3:
+                await procedure.finish()
+
+    async def abort(self) -> None:
+        async with open_procedure(self.client, MIGRATION, self.show) as procedure:
+            await procedure.abort(self.steps)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+@at_every_change(*Fault)
+async def test_interrupted_procedure_is_completed_or_undone(interruption: Interruption, is_aborted: bool) -> None:
+    cluster = Effects()
+    await interruption.run(cluster.run())
+    statuses = await list_procedures(cluster.client)
+    if is_aborted and statuses and statuses[0].abort_command:
+        await cluster.abort()
+        assert cluster.applied == []
+    elif statuses or not cluster.applied:
+        await cluster.run()
+        assert cluster.applied == list("abc")
+    assert cluster.applied in ([], list("abc"))
+    assert len(await cluster.list_events("procedure.started")) <= 1
+    assert not cluster.has_procedure()
+
+
+@at_every_change()
+async def test_interrupted_abort_is_completed(interruption: Interruption) -> None:
+    cluster = Effects()
+    await cluster.run(2)
+    await interruption.run(cluster.abort())
+    if len(cluster.applied) < 2:
+        assert not any(status.resume_command for status in await list_procedures(cluster.client))
+    await cluster.abort()
+    assert (cluster.applied, cluster.has_procedure()) == ([], False)
+
+
+@simulated
+async def test_claim_outlasts_its_lease_and_a_second_command_waits_for_six_seconds() -> None:
+    cluster = Effects()
+    async with open_procedure(cluster.client, MIGRATION, print):
+        with lasting(6, 0.5), refused("the migration", error=ProcedureConflictError):
+            await cluster.run()
+    assert len(cluster.lines) == 1
+    with lasting(0, 0):
+        await cluster.run()
+
+
+@pytest.mark.parametrize("outage_s", [59, 61])
+@simulated
+async def test_outage_of_etcd_delays_a_procedure_for_up_to_a_minute(outage_s: int) -> None:
+    cluster = Effects()
+    cluster.on_line("step 2 of 3", partial(cluster.dcs.set_fault, DcsFault.REFUSED))
+    cluster.later(outage_s, cluster.dcs.set_fault, DcsFault.NONE)
+    with nullcontext() if outage_s < 60 else refused(error=DcsUnavailableError):
+        await cluster.run()
+    assert cluster.applied == list("abc" if outage_s < 60 else "ab")
+
+
+@pytest.mark.parametrize("value", [None, replace(MIGRATION, activity="of another command").to_json()])
+@simulated
+async def test_command_stops_if_its_record_is_removed_or_replaced(value: bytes | None) -> None:
+    cluster = Effects()
+    key = cluster.keys.procedure(MIGRATION.kind, MIGRATION.name)
+    cluster.on_line("step 1", partial(cluster.dcs.store, key, value))
+    with refused(error=ProcedureConflictError):
+        await cluster.run()
+    assert (cluster.applied, cluster.dcs.peek(key)) == (["a"], value)
+
+
+@simulated
+async def test_progress_within_a_step_is_shown_every_two_seconds() -> None:
+    cluster = Effects()
+    async with open_procedure(cluster.client, MIGRATION, cluster.show) as procedure:
+        for second in range(4):
+            await procedure.report(f"{second} rows")
+            await asyncio.sleep(1)
+        (status,) = await list_procedures(cluster.client, MIGRATION.kind)
+        assert await list_procedures(cluster.client, ProcedureKind.RESTART) == []
+        cluster.dcs.set_fault(DcsFault.REFUSED)
+        await procedure.report("4 rows")
+    assert (cluster.lines, status.detail, status.state) == (["0 rows", "2 rows", "4 rows"], "2 rows", "running")
+
+
+def test_procedures_exclude_each_other_as_documented() -> None:
+    unfinished = {("migration", "upgrade"), ("upgrade", "upgrade"), ("upgrade", "canary"), ("upgrade", "import")}
+    unfinished |= {("upgrade", "apply"), ("canary", "apply")}
+    running = {*unfinished, ("restart", "upgrade"), ("restart", "canary")}
+    for first, second in combinations_with_replacement(ProcedureKind, 2):
+        runners = RunnerRecord(first, "a", "", "", 0), RunnerRecord(second, "b", "", "", 0)
+        assert excludes_procedure(first, second) is excludes_procedure(second, first) is ((first, second) in unfinished)
+        assert excludes_runner(*runners) is ((first, second) in running)
