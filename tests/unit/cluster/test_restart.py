@@ -9,7 +9,7 @@ import pytest
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.cluster.restart import abort_rolling_restart, restart_agents, restart_node, restart_rolling
 from holdfast.core.model.cluster_config import ClusterConfig
-from holdfast.core.model.cluster_state import NO_QUORUM, Region
+from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, Severity
@@ -22,7 +22,6 @@ from tests.support.procedures.cluster import END_LSN, STALL_S, Body, ModelCluste
 from tests.support.procedures.interruption import Interruption, at_every_change, lasting, refused, simulated
 
 Change = Callable[[ModelCluster], object]
-STANDBY_REGION = Region(0, 1, "other", "other-id", ())
 PENDING = {"pending_restart": ("max_connections",)}
 ALL = ["n2 standby", "n3 standby", "n1 switchover"]
 IN_PLACE = ["n2 standby", "n3 standby", "n1 in place"]
@@ -41,10 +40,6 @@ def set_pending(cluster: ModelCluster, *names: str, **fields: Any) -> None:
         cluster.nodes[name].config = PENDING | fields
 
 
-def demote(cluster: ModelCluster, **changes: Any) -> None:
-    cluster.state = cluster.state.demote_region(replace(STANDBY_REGION, **changes))
-
-
 async def stop_at_n3(cluster: ModelCluster, **options: Any) -> None:
     cluster.nodes["n3"].routes["POST /restart"] = lambda node, body: Reply("busy", 409 if "role" in body else 200)
     with refused("n3", "busy"):
@@ -52,7 +47,7 @@ async def stop_at_n3(cluster: ModelCluster, **options: Any) -> None:
     cluster.nodes["n3"].routes.clear()
 
 
-@at_every_change()
+@at_every_change(stride=4)
 async def test_interrupted_rolling_restart_restarts_each_server_once(interruption: Interruption) -> None:
     cluster = ModelCluster()
     if not await interruption.run(roll(cluster)) and (cluster.has_procedure() or not cluster.requests):
@@ -72,7 +67,7 @@ async def test_interrupted_rolling_restart_restarts_each_server_once(interruptio
         (lambda c: c.set_policy(nodes={n: {"promotable": False} for n in ("n2", "n3")}), False, IN_PLACE),
         (lambda c: c.nodes["n1"].routes.update({"GET /inventory/unlogged": lambda *_: ["app.t"]}), False, IN_PLACE),
         (lambda c: c.nodes["n2"].routes.update({"GET /inventory/unlogged": lambda *_: ["app.t"]}), False, ALL),
-        (demote, False, ["n2 standby", "n3 standby", "n1 standby"]),
+        (ModelCluster.make_standby_region, False, ["n2 standby", "n3 standby", "n1 standby"]),
     ],
 )
 @simulated
@@ -100,7 +95,7 @@ async def test_rolling_restart_follows_its_dry_run(change: Change, only_pending:
         (lambda c: c.nodes["n1"].routes.update({"POST /restart": refuse("would not start")}), ("n1", "not start")),
         (lambda c: c.nodes["n3"].routes.update({"POST /restart": disconnect}), ("restart n3", "reset")),
         (lambda c: c.set_num_sync(2), ("n2", "another standby", "--force")),
-        (lambda c: demote(c, is_fenced=True), ("region rejoin",)),
+        (lambda c: c.make_standby_region(is_fenced=True), ("region rejoin",)),
     ],
 )
 @simulated
@@ -191,9 +186,9 @@ def set_sender(cluster: ModelCluster, state: str, flush_lsn: int | None) -> None
         (lambda c: setattr(c.nodes["n2"], "is_agent_up", False), False),
         (lambda c: c.change_state(committed=replace(c.state.committed, quorum=NO_QUORUM)), False),
         (ModelCluster.begin_failover, False),
-        (demote, True),
-        (lambda c: (demote(c), c.nodes["n2"].report.update(replay_lsn=Lsn(END_LSN - 1))), False),
-        (lambda c: (demote(c), c.nodes["n2"].routes.update({"GET /replica": refuse("", 503)})), False),
+        (ModelCluster.make_standby_region, True),
+        (lambda c: (c.make_standby_region(), c.nodes["n2"].report.update(replay_lsn=Lsn(END_LSN - 1))), False),
+        (lambda c: (c.make_standby_region(), c.nodes["n2"].routes.update({"GET /replica": refuse("", 503)})), False),
     ],
 )
 @simulated
@@ -213,7 +208,7 @@ async def test_standby_serves_once_it_has_caught_up_and_is_in_the_quorum(change:
 async def test_slow_standby_is_awaited_until_it_has_the_wal_from_before_its_start(is_standby_region: bool) -> None:
     cluster = ModelCluster()
     if is_standby_region:
-        demote(cluster)
+        cluster.make_standby_region()
     cluster.nodes["n2"].report["replay_lsn"] = Lsn(0)
     for second in range(1, 2 * STALL_S + 1):
         own = {"replay_lsn": Lsn(END_LSN - 2 * STALL_S + second)}

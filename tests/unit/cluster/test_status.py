@@ -1,11 +1,14 @@
-"""Descriptions of fault tolerance and durability in the cluster status."""
+"""The cluster status, and its descriptions of fault tolerance and durability."""
 
+import socket
+from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from holdfast.cluster.health import explain_degradation
 from holdfast.cluster.status import (
     _build_node_status,
     _describe_connection,
@@ -13,15 +16,22 @@ from holdfast.cluster.status import (
     describe_lost_primary,
     describe_tolerance,
     describe_tolerance_without_cluster_state,
+    read_status,
 )
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.failover_forecast import ClusterForecast, FailoverForecast
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import find_external_changes
-from tests.support.ha.builders import make_state, observation, report
+from holdfast_lab.memory_dcs import DcsFault
+from tests.support.ha.builders import at, make_health, make_state, observation, report
+from tests.support.procedures.cluster import END_LSN, PROXY_STATUS, ModelCluster
+from tests.support.procedures.interruption import simulated
 
 N2 = Member("n2", "00000002")
 
@@ -137,3 +147,119 @@ def test_connection_strings_name_the_proxies_of_an_upgraded_source_only_without_
         strings = _describe_connection(cluster, topology)
         assert strings is not None
         assert f"//{proxies[0].write_address}/" in strings.libpq
+
+
+def add_proxy(cluster: ModelCluster) -> ModelCluster:
+    """Add one on the loopback address, which belongs to no host and is not probed."""
+    proxy = replace(
+        cluster.add_proxy("p1", PROXY_STATUS.copy), write_address="127.0.0.1:6432", loopback_host=socket.gethostname()
+    )
+    cluster.client.topology = replace(cluster.client.topology, proxies=(proxy,))
+    return cluster
+
+
+def report_on(node: str, **changes: Any) -> Callable[[ModelCluster], object]:
+    return lambda cluster: cluster.nodes[node].report.update(changes)
+
+
+def lose_etcd(cluster: ModelCluster) -> None:
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+
+
+def stop_agent(node: str) -> Callable[[ModelCluster], object]:
+    return lambda cluster: setattr(cluster.nodes[node], "is_agent_up", False)
+
+
+def report_failure(cluster: ModelCluster) -> None:
+    for node in cluster.nodes.values():
+        node.report["health_status"] = make_health(HealthState.DEAD, cluster.nodes["n1"].member)
+
+
+def follow_region(lag_bytes: int | None) -> Callable[[ModelCluster], object]:
+    health = RegionHealth(RegionRole.STANDBY, "dr", 1, True, True, lag_bytes)
+    return lambda cluster: (cluster.make_standby_region(), cluster.nodes["n1"].report.update(region=health))
+
+
+HEALTHY = {
+    "healthy": True,
+    "dcs_reachable": True,
+    "epoch": 1,
+    "primary": "n1",
+    "primary_lost": None,
+    "relay": None,
+    "paused": False,
+    "unreadable_nodes": (),
+    "tolerates_primary": True,
+    "tolerates_standbys": 1,
+    "votes_needed": 2,
+    "lags_bytes": [None, 0, 0],
+    "voter_count": 3,
+}
+NO_LAGS = {"lags_bytes": [None, None, None]}
+UNSAFE = {"healthy": False, "tolerates_primary": False}
+NO_STATE = UNSAFE | NO_LAGS | {"epoch": None, "primary": None}
+STANDBY_REGION = {"primary": None, "relay": "n1", "voter_count": 0, "tolerates_primary": False, "tolerates_standbys": 2}
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected", "fact"),
+    [
+        ([], {}, "the primary or one standby"),
+        ([report_on("n2", position=at(1, END_LSN - 5))], {"lags_bytes": [None, 5, 0]}, ""),
+        ([report_on("n2", position=at(1, END_LSN + 5))], {}, ""),
+        ([lambda c: c.set_policy(nodes={"n3": {"readable": False}})], {"unreadable_nodes": ("n3",)}, ""),
+        ([lambda c: c.set_policy(paused=True)], UNSAFE | {"paused": True}, "primary must not fail"),
+        ([report_on("n2", isolation_reason="cut off")], {"healthy": False}, ""),
+        ([stop_agent("n3")], UNSAFE | {"tolerates_standbys": 0, "lags_bytes": [None, 0, None]}, "not counting n3"),
+        ([report_failure], UNSAFE | {"primary_lost": "dead"}, "n1 has failed"),
+        ([ModelCluster.begin_failover], UNSAFE | NO_LAGS | {"epoch": 2, "primary": None}, "no primary"),
+        ([ModelCluster.lose_state], NO_STATE | {"tolerates_standbys": 0}, "no primary"),
+        ([ModelCluster.lose_state, stop_agent("n1")], NO_STATE | {"tolerates_standbys": 0}, "no cluster state, and"),
+        (
+            [lose_etcd, report_on("n1", synchronous_standby_names="ANY 1 (n2_00000001, n3_00000001)")],
+            NO_STATE | {"dcs_reachable": False},
+            "unavailable, so failover is impossible; n1",
+        ),
+        ([follow_region(7)], STANDBY_REGION | {"lags_bytes": [7, 7, 7]}, "another node may fail"),
+        ([follow_region(None)], STANDBY_REGION | NO_LAGS, "region dr"),
+        (
+            [lambda c: c.make_standby_region(is_fenced=True)],
+            STANDBY_REGION | UNSAFE | NO_LAGS | {"relay": None},
+            "fenced",
+        ),
+    ],
+)
+@simulated
+async def test_status_differs_from_a_healthy_one_only_as_expected(changes: Any, expected: Any, fact: str) -> None:
+    cluster = add_proxy(ModelCluster())
+    for change in changes:
+        change(cluster)
+    status = await read_status(cluster.client)
+    values = status.to_dict() | {"lags_bytes": [n.lag_bytes for n in status.nodes], "voter_count": len(status.voters)}
+    assert {name: values[name] for name in HEALTHY} == HEALTHY | expected
+    assert fact in status.tolerates
+    assert bool(status.policy) is status.dcs_reachable
+    assert (status.quorum is None) is (status.durability is None) is (status.epoch is None or status.region is not None)
+    assert [finding.code for finding in explain_degradation(status, [])] == ["cluster_degraded"] * (not status.healthy)
+
+
+@simulated
+async def test_findings_of_nodes_and_witnesses_have_their_subject_once() -> None:
+    cluster = add_proxy(ModelCluster(size=2, witnesses=1))
+    warning = Finding("disk_low", Severity.WARNING, "")
+    cluster.nodes["n2"].report = {
+        "alarm": "foreign",
+        "findings": (Finding("operator_required", Severity.ALARM, ""), warning),
+    }
+    cluster.nodes["n3"].report = {"version": "9", "findings": (warning,), "wait_reason": "approve", "waiting_ms": 2999}
+    status = await read_status(cluster.client)
+    assert [(f.code, f.subject) for f in status.list_findings() if f != status.size_limit] == [
+        ("operator_required", "n2"),
+        ("disk_low", "n2"),
+        ("disk_low", "n3"),
+        ("holdfast_versions", ""),
+    ]
+    assert status.list_findings()[-1].detail.splitlines() == ["0 on n1, n2, proxy p1", "9 on n3"]
+    assert status.size_limit in status.list_findings()
+    assert "(for 2 s" in str(status.wait_reason)
+    assert sorted(status.metrics.values()) == [f"{cluster.url(name)}/metrics" for name in (*cluster.nodes, "p1")]

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from holdfast.cluster.switchover import dry_run_switchover, parse_time, schedule_switchover, switch_over
-from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.drain import AWAITED_PREFIX, DrainOptions, describe_conflict
 from holdfast.core.model.errors import ConfigurationError
 from holdfast_lab.memory_dcs import DcsFault
@@ -75,7 +74,7 @@ async def test_request_has_only_the_options_that_were_given(options: dict[str, A
     [
         (ModelCluster.begin_failover, "no primary"),
         (ModelCluster.lose_state, "no primary"),
-        (lambda c: setattr(c, "state", c.state.demote_region(Region(0, 1, "dr", "", ()))), "use region dr"),
+        (ModelCluster.make_standby_region, "use region dr"),
         (lambda c: setattr(c.nodes["n1"], "is_agent_up", False), "failover"),
         (lambda c: c.routes.update({"POST /switchover": refuse("n2 lags")}), "n2 lags"),
         (lambda c: c.routes.update({"POST /switchover": disconnect}), "agent of n1"),
