@@ -6,15 +6,21 @@ from click.testing import CliRunner
 
 from holdfast import __version__
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.cluster_state import ClusterState, EpochPhase
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeChange, NodeOperation
 from holdfast.core.model.node_report import HealthState, NodeReport
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.upgrade.commands.upgrade import major
-from holdfast.features.upgrade.in_place.rules import find_interruption, list_blockers
+from holdfast.features.upgrade.in_place.rules import (
+    describe_durability,
+    find_interruption,
+    list_blockers,
+    list_missing_nodes,
+)
 from holdfast.features.upgrade.local.checks import check_programs
 from holdfast.ha.actions import PersistPromisedEpoch, PersistStateVersion, StartPostgres
 from holdfast.ha.election import CoordinationTrigger, detect_trigger
+from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.state_table import decide
 from holdfast.postgres.installation import Installation
 from tests.support.ha.builders import N1, N2, N3, NOW_MS, at, make_health, make_state, observation, peer, report
@@ -37,11 +43,34 @@ def find_blockers(state: ClusterState, third: NodeReport | None) -> list[str]:
         (make_state(), replace(HEALTHY, pending_restart=("max_connections",)), "pending restart"),
         (make_state(phase=EpochPhase.STANDBY), HEALTHY, "paired with region other"),
         (STARTED, HEALTHY, "no primary is serving"),
+        (make_state(2, EpochPhase.ELECTING), HEALTHY, "no primary is serving"),
+        (make_state().with_node_change(NodeChange(NodeOperation.ADD, "n4")), HEALTHY, "node add` of n4"),
+        (make_state(), replace(HEALTHY, findings=(HealthCondition.WAL_RECEIVE_STALLED.describe(),)), "alarm"),
+        (make_state(), replace(HEALTHY, dcs_connected=False), "n3 cannot reach etcd"),
+        (make_state(), replace(HEALTHY, is_wal_verified=False), "n3 neither"),
+        (make_state(), replace(HEALTHY, observed_state="detached"), "n3 neither"),
     ],
 )
 def test_unfit_cluster_is_refused(state: ClusterState, third: NodeReport | None, text: str) -> None:
     (blocker,) = find_blockers(state, third)
     assert text in blocker
+
+
+def test_node_with_the_old_data_directory_is_missing() -> None:
+    reports = {"n1": None, "n2": report(N2, system_identifier="old"), "n3": report(N3, system_identifier="sys")}
+    assert list_missing_nodes(make_state(), reports) == ["n1", "n2"]
+
+
+@pytest.mark.parametrize(
+    ("state", "fact"),
+    [
+        (make_state(), "commits wait"),
+        (make_state().with_quorum(NO_QUORUM), "asynchronous"),
+        (replace(make_state(), voters=("n1",)), "no standby"),
+    ],
+)
+def test_durability_after_the_upgrade_is_that_before_it(state: ClusterState, fact: str) -> None:
+    assert fact in describe_durability(state)
 
 
 def test_finished_upgrade_leaves_no_field_in_the_state() -> None:
@@ -76,7 +105,7 @@ def test_voters_let_a_conversion_expire_before_they_fail_over() -> None:
     assert detect_trigger(o, STARTED.with_switchover_target(None)) is CoordinationTrigger.LEADER_FAILED
 
 
-@pytest.mark.parametrize(("silent_ms", "reason"), [(5000, None), (20_000, "the agent of n3 does not respond")])
+@pytest.mark.parametrize(("silent_ms", "reason"), [(10_999, None), (11_000, "the agent of n3 does not respond")])
 def test_primary_gives_up_only_for_a_lost_standby(silent_ms: int, reason: str | None) -> None:
     o = observation(N1, cluster_state=STARTED, peers={"n2": peer(N2), "n3": peer(N3, NOW_MS - silent_ms)})
     assert find_interruption(o, STARTED.version) == reason

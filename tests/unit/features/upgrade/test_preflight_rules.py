@@ -124,3 +124,35 @@ async def test_only_a_single_node_is_upgraded_onto_a_single_node() -> None:
     assert not await check_target(Mock(nodes=("a",)), target, Mock(), checks_proxies=False)
     (refusal,) = await check_target(Mock(nodes=("a", "b")), target, Mock(), checks_proxies=False)
     assert "without a standby" in str(refusal)
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "expected"),
+    [
+        ("ab", "ab", None),
+        ("ab", "abmn", None),
+        ("a", "abmn", 'only the target has "b"'),
+        ("abc", "abmn", 'only the source has "c"'),
+        ("ab", "ba", "their order"),
+        ("abc", "abmnc", "their order"),
+        ("ab", "abm", "only a part"),
+    ],
+)
+def test_target_needs_the_hba_rules_of_the_source_in_their_order(
+    source: str, target: str, expected: str | None
+) -> None:
+    differences = rules.compare_hba(tuple(source), tuple(target), ("m", "n"), ("m", "n"))
+    if expected is None:
+        assert differences == []
+    else:
+        (difference,) = differences
+        assert expected in difference
+
+
+def test_target_needs_the_node_hba_of_the_source_in_one_of_two_places() -> None:
+    wide = "host all all all scram-sha-256"
+    narrow = "host all all 10.0.0.0/8 scram-sha-256"
+    assert rules.compare_hba([], [], [narrow], [wide]) == ["postgres.hba differs between the primaries"]
+    assert rules.compare_hba([], [], [narrow], [narrow.replace(" ", "  ")]) == []
+    assert rules.compare_hba([], [narrow], [narrow], []) == []
+    assert rules.compare_hba([], [wide], [narrow], []) == [f'only the target has "{wide}"']
