@@ -1,138 +1,505 @@
-"""The region commands, with agents that report fixed cluster states."""
+"""The region commands and their preflight, with two modelled regions."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
-from types import SimpleNamespace
+from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.api.agent_client import AgentUnavailableError
-from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.cluster_state import ClusterState
+from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.node_report import NodeReport
-from holdfast.core.model.region import RegionReport
-from holdfast.features.region import operations, preflight
+from holdfast.core.model.event import Event
+from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
+from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts, PostgresFacts
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.region import REGION_PATH, RegionReport, RemoteRegion, build_standby_state
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.features.cdc.types import SLOTS_PATH, SlotsReport, SlotStatus
+from holdfast.features.region import operations
+from holdfast.features.region.timeouts import RegionCommandTimeouts
+from holdfast.features.region.types import CHECK_PATH, NodeCheck, RegionResult
 from holdfast.ha.region import find_promotion_blocker
 from holdfast.proxy.routing.agent_token import AgentToken
-from tests.support.ha.builders import N1, N2, make_state, report
-from tests.unit.ha.test_region import DEMOTED, DR, HOME, NODES, PROMOTED, relay, remote_report, with_region
+from holdfast.system.file_status import path_exists
+from holdfast_lab.memory_dcs import DcsFault
+from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, disconnect, refuse
+from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
+from tests.unit.ha.test_region import DR, relay
+
+WORK_S = 0.15
+FEED = SlotStatus("feed", "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
+EXHAUSTED = {"streaming": False, "archive_fallback": ArchiveFallbackReport(FallbackState.EXHAUSTED, check_age_ms=0)}
 
 
-class FakeCluster:
-    """A client of one region. Its agents have the URLs ``own/NODE``, and those of the other one ``http://NODE``."""
-
-    location = "the test"
-    nodes = NODES
-
-    def __init__(self, own: ClusterState, other: ClusterState | None) -> None:
-        self.topology = SimpleNamespace(addresses=NODES)
-        self.auth_headers: dict[str, str] = {}
-        self.states = {f"{url}{name}": state for url, state in (("own/", own), ("http://", other)) for name in NODES}
-        self.without_etcd: set[str] = set()
-        self.requests: list[tuple[str, str]] = []
-        self.refusals: list[str | None] = []
-
-    def api_url(self, name: str) -> str:
-        return f"own/{name}"
-
-    def client_for(self, url: str, headers: object) -> SimpleNamespace:
-        async def get(*_: object) -> RegionReport:
-            if (state := self.states[url]) is None:
-                raise AgentUnavailableError("no response")
-            return remote_report(state, url[-2:])
-
-        async def fetch_report(*_: object) -> NodeReport:
-            status = (await get()).status
-            own = report(N1, status=status, dcs_connected=url not in self.without_etcd)
-            return replace(own, node=url[-2:], observed_state="writable" if status == "primary" else "attached")
-
-        async def submit(path: str, body: dict[str, Any], timeout_ms: int) -> SimpleNamespace:
-            self.requests.append((url, body["operation"]))
-            if self.refusals:
-                return SimpleNamespace(ok=False, message=self.refusals.pop())
-            return SimpleNamespace(ok=True, message="done")
-
-        return SimpleNamespace(get=get, fetch_report=fetch_report, submit=submit)
+@pytest.fixture(autouse=True)
+def _poll_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RegionCommandTimeouts, "poll_interval_ms", 500)
 
 
-def connect(own: ClusterState, other: ClusterState | None) -> Any:
-    return FakeCluster(own, other)
+class ModelRegion(ModelCluster):
+    """A region whose agents carry out each request within `WORK_S`, unless it is in ``ignored``."""
+
+    other: ModelRegion
+
+    def __init__(self, name: str, size: int = 2, *, is_created: bool = False) -> None:
+        super().__init__(name, size, is_created=is_created)
+        self.ignored: set[str] = set()
+        self.proxy_status: Body = {"findings": [], "version": "0"}
+        self.add_proxy("p1", lambda: self.proxy_status)
+        self.routes |= {
+            f"GET {REGION_PATH}": self._describe,
+            f"POST {REGION_PATH}": self._request,
+            f"GET {SLOTS_PATH}": lambda node, body: SlotsReport("n1", True, False, (), ()),
+            f"POST {CHECK_PATH}": lambda node, body: NodeCheck({"api.token_file": body["salt"]}, ()),
+            f"GET {HOST_FACTS_PATH}": lambda node, body: describe_host(17),
+            "GET /lost": lambda node, body: [],
+        }
+        self.dcs.observers.append(lambda: self.later(WORK_S, self._confirm_streaming))
+
+    @property
+    def region(self) -> Region:
+        assert self.state.region is not None
+        return self.state.region
+
+    def list_operations(self) -> list[str]:
+        return [body["operation"] for _, path, body in self.requests if path == REGION_PATH]
+
+    def set_region(self, **changes: Any) -> None:
+        self.state = self.state.with_region(replace(self.region, **changes))
+
+    def demote(self, **changes: Any) -> None:
+        self.state = self.state.demote_region(replace(self.region, term=self.region.term + 1, **changes))
+        for node in self.nodes.values():
+            node.is_running = not self.region.is_fenced
+
+    def take_over(self, skipped_terms: int = 0) -> None:
+        region = replace(self.region, term=self.region.term + 1 + skipped_terms)
+        self.state = self.state.promote_region(region, 3, self.state.committed)
+        self.promote("n1")
+
+    def stop_agents(self) -> None:
+        for node in self.nodes.values():
+            node.is_agent_up = False
+
+    def _confirm_streaming(self) -> None:
+        if (state := self.find_state()) and state.region and state.region.may_rewind and "stream" not in self.ignored:
+            self.set_region(may_rewind=False, is_fenced=False)
+            for node in self.nodes.values():
+                node.is_running = True
+
+    def _describe(self, node: ModelNode, body: Body) -> object:
+        state = self.find_state()
+        return (
+            Reply(status=503) if state is None else RegionReport(RemoteRegion(state), node.name, ServerStatus.STANDBY)
+        )
+
+    def _request(self, node: ModelNode, body: Body) -> Reply:
+        match None if body["dry_run"] or body["operation"] in self.ignored else body["operation"]:
+            case "add":
+                assert self.state.region is None
+                self.state = self.state.with_region(
+                    Region(0, 0, body["peer"], body["peer_id"], tuple(body["peer_urls"]))
+                )
+            case "remove":
+                self.later(WORK_S, lambda: setattr(self, "state", self.state.with_region(None)))
+            case "switchover":
+                self.state = self.state.start_region_switchover(self.region)
+                self.later(WORK_S, self.demote)
+                self.later(2 * WORK_S, self.other.take_over)
+            case "fence" if self.region.is_primary:
+                assert body["term"] == self.region.term + 1
+                self.demote(is_fenced=True)
+            case "promote":
+                assert body["fencing"] != "confirmed by its agents" or self.other.region.is_fenced
+                self.take_over()
+            case "rejoin":
+                self.set_region(may_rewind=True)
+                self.later(WORK_S, self._confirm_streaming)
+        return Reply(f"{body['operation']}\n a step")
+
+    async def run(self, command: Callable[..., Any], **options: Any) -> RegionResult:
+        result: RegionResult = await command(self.client, self.show, **options)
+        return result
 
 
-def ignore(line: str) -> None:
-    pass
+Change = Callable[[ModelRegion, ModelRegion], object]
+"""Changes the regions ``main`` and ``dr``."""
 
 
-@pytest.mark.parametrize("command", [operations.promote_region, operations.switch_regions, operations.remove_region])
-async def test_removed_region_sends_no_request_to_a_new_pair(command: Callable[..., Any]) -> None:
-    cluster = connect(DR, with_region(HOME, peer_id="another"))
-    with pytest.raises(HoldfastError, match="has removed this region"):
-        await command(cluster, ignore, dry_run=True)
-    assert cluster.requests == []
+def describe_host(major: int) -> HostFacts:
+    return HostFacts("0", 0, 0, 0, postgres=PostgresFacts("", 0, (major, 1)))
 
 
-async def test_agent_that_missed_the_removal_does_not_hide_it() -> None:
-    cluster = connect(HOME.with_region(None), None)
-    cluster.states["own/n3"] = HOME
-    with pytest.raises(HoldfastError, match="has no other region"):
-        await operations.read_regions(cluster)
+def create_regions(*, is_paired: bool = True, sizes: tuple[int, int] = (2, 2)) -> tuple[ModelRegion, ModelRegion]:
+    home = ModelRegion("main", sizes[0], is_created=True)
+    standby = ModelRegion("dr", sizes[1])
+    home.connect_to(standby)
+    home.other, standby.other = standby, home
+    if is_paired:
+        home.state = home.state.with_region(Region(0, 0, "dr", "dr-id", tuple(map(standby.url, standby.nodes))))
+        standby.state = build_standby_state(home.state, tuple(map(home.url, home.nodes)), tuple(standby.nodes), ())
+        standby.set_region(may_rewind=False)
+    return home, standby
 
 
-async def test_promotion_avoids_a_relay_that_cannot_reach_etcd() -> None:
-    cluster = connect(DR, None)
-    cluster.without_etcd.add("own/n1")
-    await operations.promote_region(cluster, ignore, force=True, dry_run=True)
-    assert cluster.requests == [("own/n2", "promote")]
+async def add(home: ModelRegion, standby: ModelRegion, *, dry_run: bool = False) -> RegionResult:
+    return await operations.add_region(home.client, standby.client, home.show, dry_run=dry_run)
 
 
-async def test_refusal_for_too_few_nodes_is_repeated_because_it_can_be_outdated() -> None:
-    cluster = connect(DR, None)
-    cluster.refusals.append(find_promotion_blocker(relay(peers={}), DR))
-    await operations.promote_region(cluster, ignore, force=True, dry_run=True)
-    assert len(cluster.requests) == 2
+@at_every_change(Fault.KILLED, Fault.REFUSED)
+async def test_interrupted_addition_is_completed(interruption: Interruption) -> None:
+    home, standby = create_regions(is_paired=False)
+    home.set_config({"work_mem": "8MB"})
+    home.set_policy(drain_timeout_s=7, paused=True, nodes={"n1": {"zone": "a"}})
+    standby.set_policy(nodes={"n1": {"zone": "b"}})
+    await interruption.run(add(home, standby))
+    before = home.state
+    assert (await add(home, standby, dry_run=True)).warnings == ()
+    assert home.state == before
+    await add(home, standby)
+    assert (home.region.peer_id, standby.region.peer_id) == (standby.state.cluster_id, "main-id")
+    assert (standby.region.may_rewind, standby.config) == (False, home.config)
+    policy = await standby.client.read_policy()
+    assert (policy.drain_timeout_s, policy.paused, policy.get_zone("n1")) == (7, False, "b")
 
 
-@pytest.mark.parametrize("term", [2, 4])
-async def test_switchover_is_not_called_lossless_if_the_operator_has_promoted_the_region(term: int) -> None:
-    cluster = connect(DEMOTED, DR)
+def set_route(region: ModelRegion, route: str, result: object) -> None:
+    region.nodes["n2"].routes[route] = lambda node, body: result
 
-    def promote(line: str) -> None:
-        promoted = replace(with_region(PROMOTED, term=term), cluster_id=DR.cluster_id)
-        cluster.states |= {f"http://{name}": promoted for name in NODES}
 
-    if term == 2:
-        assert "No commit was lost" in (await operations.switch_regions(cluster, promote)).message
+def start_upgrade(home: ModelRegion, kind: ProcedureKind) -> None:
+    home.dcs.store(home.keys.procedure(kind, ""), ProcedureRecord(kind, "", "", "", None).to_json())
+
+
+def set_proxies(home: ModelRegion, *addresses: str) -> None:
+    proxies = tuple(replace(home.client.topology.proxies[0], write_address=address) for address in addresses)
+    home.client.topology = replace(home.client.topology, proxies=proxies)
+
+
+@pytest.mark.parametrize(
+    ("change", "sizes", "fact"),
+    [
+        (lambda h, s: start_upgrade(h, ProcedureKind.RESTART), (2, 2), None),
+        (lambda h, s: start_upgrade(h, ProcedureKind.UPGRADE), (2, 2), "major upgrade"),
+        (lambda h, s: s.create(), (2, 2), "already exists, with a copy of main"),
+        (lambda h, s: None, (1, 2), "no standby of its own"),
+        (lambda h, s: h.change_state(may_serve_alone=True), (2, 2), "no standby of its own"),
+        (lambda h, s: None, (2, 1), "has one node"),
+        (lambda h, s: h.set_policy(durability="degrading"), (2, 1), None),
+        (lambda h, s: h.set_policy(synchronous_node_count=2), (3, 2), "synchronous_node_count"),
+        (lambda h, s: h.set_policy(synchronous_node_count=2), (3, 3), None),
+        (lambda h, s: s.nodes["n2"].report.update(system_identifier="sys"), (2, 2), "n2 of dr has a copy"),
+        (lambda h, s: s.nodes["n2"].report.update(system_identifier="7"), (2, 2), "7 instead of sys"),
+        (lambda h, s: h.nodes["n2"].report.update(version="9"), (2, 2), "n2: 9"),
+        (lambda h, s: h.proxy_status.update(version="9"), (2, 2), "proxy p1: 9"),
+        (lambda h, s: h.proxy_status.update(findings=[f.to_dict() for f in AgentToken().findings]), (2, 2), "relay"),
+        (lambda h, s: (h.hosts.pop(h.url("p1")), h.hosts.pop(h.url("n2"))), (2, 2), None),
+        (lambda h, s: set_proxies(h, "127.0.0.1:6432"), (2, 2), "loopback"),
+        (lambda h, s: set_proxies(h), (2, 2), "no running proxy"),
+        (lambda h, s: set_route(s, f"GET {HOST_FACTS_PATH}", describe_host(16)), (2, 2), "16 instead of 17"),
+        (lambda h, s: set_route(s, f"GET {HOST_FACTS_PATH}", HostFacts("0", 0, 0, 0)), (2, 2), "None instead of 17"),
+        (lambda h, s: set_route(s, f"POST {CHECK_PATH}", NodeCheck({"api.token_file": ""}, ())), (2, 2), "file of n2"),
+        (
+            lambda h, s: s.nodes["n2"].routes.update(
+                {f"POST {CHECK_PATH}": lambda _, body: NodeCheck({"api.token_file": body["salt"]}, (body["proxies"],))}
+            ),
+            (2, 2),
+            "connection to p1.main:6432",
+        ),
+        (
+            lambda h, s: set_route(s, "POST /inventory/check", {"missing_extensions": ["x"], "problems": []}),
+            (2, 2),
+            '"x"',
+        ),
+        (lambda h, s: setattr(h, "hosts", {u: p for u, p in h.hosts.items() if ".dr" not in u}), (2, 2), "one CA"),
+        (lambda h, s: h.change_state(region=Region(0, 0, "third", "", ())), (2, 2), "paired with third"),
+    ],
+)
+@simulated
+async def test_preflight_names_the_one_problem(change: Change, sizes: tuple[int, int], fact: str | None) -> None:
+    home, standby = create_regions(is_paired=False, sizes=sizes)
+    change(home, standby)
+    if fact is None:
+        assert (await add(home, standby, dry_run=True)).steps[:2] == ("add", "a step")
     else:
-        with pytest.raises(HoldfastError, match="may have been lost"):
-            await operations.switch_regions(cluster, promote)
+        with pytest.raises(HoldfastError) as refusal:
+            await add(home, standby)
+        assert [fact in line for line in str(refusal.value).splitlines()[1:]] == [True]
+    assert home.list_operations() == []
 
 
-@pytest.mark.parametrize(("other", "is_warned"), [(DR, False), (None, True)])
-async def test_removal_warns_of_a_region_that_may_not_be_fenced(other: ClusterState | None, is_warned: bool) -> None:
-    result = await operations.remove_region(connect(HOME, other), ignore, dry_run=True)
-    assert bool(result.warnings) is is_warned
+@pytest.mark.parametrize(
+    ("change", "duration_s", "fact"),
+    [
+        (lambda h, s: setattr(s.client, "name", "main"), 0, "both regions are named"),
+        (lambda h, s: h.begin_failover(), 0, "no primary"),
+        (lambda h, s: h.stop_agents(), 0, "no primary"),
+        (lambda h, s: s.dcs.set_fault(DcsFault.REFUSED), 60, "etcd"),
+        (lambda h, s: setattr(s.nodes["n2"], "is_agent_up", False), 60, "agent of n2"),
+        (lambda h, s: h.ignored.add("add"), 0, "removed meanwhile"),
+        (lambda h, s: s.dcs.observers.append(s.create), 0, "created meanwhile"),
+    ],
+)
+@simulated
+async def test_addition_fails_without_its_prerequisites(change: Change, duration_s: int, fact: str) -> None:
+    home, standby = create_regions(is_paired=False)
+    change(home, standby)
+    with lasting(duration_s), refused(fact):
+        await add(home, standby)
 
 
-async def test_removal_of_an_unreachable_region_needs_force() -> None:
-    cluster = connect(HOME, None)
-    with pytest.raises(HoldfastError, match="Give --force"):
-        await operations.remove_region(cluster, ignore)
-    assert cluster.requests == []
+@simulated
+async def test_addition_waits_for_every_node_that_has_responded_and_warns_of_asynchronous_replication() -> None:
+    home, standby = create_regions(is_paired=False)
+    home.set_num_sync(0)
+    standby.nodes["n2"].report = {"streaming": False, "progress": "cloning 1 %"}
+    home.later(2, setattr, standby.nodes["n2"], "is_agent_up", False)
+    home.later(4, standby.add_host, "n2")
+    with lasting(4):
+        assert len((await add(home, standby)).warnings) == 1
+    assert home.lines.count("n2 of dr: cloning 1 %") == 1
 
 
-async def test_addition_is_refused_during_an_upgrade_or_without_a_proxy_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preflight, "list_procedures", AsyncMock(return_value=[]))
-    (finding,) = AgentToken().findings
-    proxies = [AsyncMock(status={"findings": [finding.to_dict()]})]
-    monkeypatch.setattr(preflight, "query_proxies", AsyncMock(return_value=proxies))
-    home, standby = AsyncMock(), AsyncMock(nodes=NODES)
-    home.topology = standby.topology = SimpleNamespace(addresses={}, proxies=())
-    home.read_policy.return_value = DEFAULT_POLICY
-    home.fetch_required_reports.return_value = {"n1": report(N1), "n2": report(N2, version="0.0.1"), "n3": None}
-    standby.read_cluster_state.return_value, standby.fetch_required_reports.return_value = None, {}
-    refusals = [refusal async for refusal in preflight.find_refusals(home, make_state(), standby)]
-    assert "cannot relay replication" in refusals[0]
-    assert "several versions of Holdfast" in refusals[1]
+@pytest.mark.parametrize("is_run_on_standby", [False, True])
+@at_every_change(Fault.KILLED, Fault.REFUSED)
+async def test_interrupted_switchover_is_completed(interruption: Interruption, is_run_on_standby: bool) -> None:
+    home, standby = create_regions()
+    selected = standby if is_run_on_standby else home
+    await interruption.run(selected.run(operations.switch_regions, target="dr"))
+    await selected.run(operations.switch_regions, target="dr")
+    assert (home.list_operations(), standby.list_operations()) == (["switchover"], [])
+    assert (home.region.is_primary, standby.region.is_primary, standby.region.term) == (False, True, 1)
+
+
+@simulated
+async def test_switchover_follows_its_dry_run_and_names_what_is_lost() -> None:
+    home, standby = create_regions()
+    unlogged, other = (Finding(code, Severity.WARNING, code) for code in (UNLOGGED_TABLES, "disk_low"))
+    home.nodes["n1"].report = {"findings": (unlogged, other), "dcs_connected": False}
+    home.nodes["n1"].sessions = ("session 7",)
+    home.routes[f"GET {SLOTS_PATH}"] = lambda node, body: SlotsReport("n1", True, False, (FEED,), ())
+    with refused("feed", "--lose-slots"):
+        await standby.run(operations.switch_regions, force=True)
+    plan = await standby.run(operations.switch_regions, lose_slots=True, dry_run=True)
+    assert (plan.steps, len(plan.warnings), plan.warnings[0]) == (("switchover", "a step"), 2, str(unlogged))
+    assert (home.requests, standby.lines) == ([], [])
+    result = await standby.run(operations.switch_regions, lose_slots=True)
+    assert (result.warnings, result.fields) == ((*plan.warnings, "a step"), {"primary_region": "dr", "stall_ms": 500})
+    assert [(node, body["force"], body["lose_slots"]) for node, _, body in home.requests] == [("n1", False, True)]
+    assert standby.has_shown("n1: session 7")
+
+
+def abort_switchover(home: ModelRegion, standby: ModelRegion) -> None:
+    home.ignored.add("switchover")
+    home.later(1, lambda: setattr(home, "state", home.state.with_switchover_target(None)))
+    home.later(2, lambda: setattr(home, "state", home.state.with_switchover_target(None)))
+
+
+def after_request(action: Change) -> Change:
+    return lambda home, standby: (home.ignored.add("switchover"), home.later(1, action, home, standby))
+
+
+@pytest.mark.parametrize(
+    ("change", "target", "duration_s", "fact"),
+    [
+        (lambda h, s: None, "third", 0, "main and dr"),
+        (lambda h, s: s.stop_agents(), None, 0, "dr does not respond"),
+        (lambda h, s: s.change_state(cluster_id="another"), None, 0, "dr does not respond"),
+        (lambda h, s: h.stop_agents(), None, 0, "no agent"),
+        (lambda h, s: s.set_region(peer_id="another"), None, 0, "has removed this region"),
+        (lambda h, s: h.change_state(region=None), None, 0, "no other region"),
+        (lambda h, s: h.begin_failover(), None, 0, "main has no primary"),
+        (lambda h, s: setattr(h, "state", h.state.start_region_switchover(h.region)), "main", 0, "in progress"),
+        (lambda h, s: h.demote(), "main", 0, "in progress"),
+        (lambda h, s: h.routes.update({f"POST {REGION_PATH}": refuse("dr lags")}), None, 0, "dr lags"),
+        (lambda h, s: h.routes.update({f"POST {REGION_PATH}": disconnect}), None, 0, "n1 of main"),
+        (
+            lambda h, s: h.routes.update(
+                {f"POST {REGION_PATH}": refuse(str(find_promotion_blocker(relay(peers={}), DR)))}
+            ),
+            None,
+            5,
+            "too few nodes",
+        ),
+        (abort_switchover, None, 2, "was aborted"),
+        (after_request(lambda h, s: h.demote(is_fenced=True)), None, 1, "may have been lost"),
+        (after_request(lambda h, s: s.take_over(2)), None, 1, "may have been lost"),
+    ],
+)
+@simulated
+async def test_switchover_that_does_not_happen_is_an_error(
+    change: Change, target: Any, duration_s: int, fact: str
+) -> None:
+    home, standby = create_regions()
+    change(home, standby)
+    with lasting(duration_s, 0.6), refused(fact):
+        await home.run(operations.switch_regions, target=target)
+
+
+@simulated
+async def test_agent_that_missed_the_removal_does_not_hide_it() -> None:
+    home, _ = create_regions()
+    set_route(home, f"GET {REGION_PATH}", RegionReport(RemoteRegion(home.state), "n2", ServerStatus.STANDBY))
+    home.state = home.state.with_region(None)
+    with refused("no other region"):
+        await operations.read_regions(home.client)
+
+
+def stop_primary(home: ModelRegion, standby: ModelRegion) -> None:
+    home.nodes["n1"].is_running = False
+
+
+def lose_primary(home: ModelRegion, standby: ModelRegion) -> None:
+    home.nodes["n1"].is_agent_up = False
+
+
+def keep_running(home: ModelRegion, standby: ModelRegion) -> None:
+    stop_primary(home, standby)
+    home.nodes["n2"].report["status"] = ServerStatus.UNRESPONSIVE
+
+
+@at_every_change()
+async def test_interrupted_promotion_is_completed(interruption: Interruption) -> None:
+    home, standby = create_regions()
+    stop_primary(home, standby)
+    standby.nodes["n1"].report = dict(EXHAUSTED)
+    await interruption.run(standby.run(operations.promote_region))
+    await standby.run(operations.promote_region)
+    assert (home.region.is_fenced, standby.region.is_primary, standby.region.term) == (True, True, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "options", "is_fenced", "expected"),
+    [
+        (stop_primary, {}, True, "confirmed by its agents"),
+        (stop_primary, {"fencing_command": "true"}, True, "fencing command"),
+        (stop_primary, {"fencing_command": "false"}, True, "the fencing command failed"),
+        (lambda h, s: None, {}, False, "has a running primary"),
+        (lambda h, s: None, {"fencing_command": "true"}, False, "has a running primary"),
+        (lambda h, s: None, {"force": True}, True, "confirmed by its agents"),
+        (lambda h, s: h.stop_agents(), {}, False, "main does not respond"),
+        (lambda h, s: h.stop_agents(), {"force": True}, False, "forced"),
+        (lambda h, s: h.stop_agents(), {"fencing_command": "true"}, False, "fencing command"),
+        (lose_primary, {}, False, "last primary of main does not respond"),
+        (lose_primary, {"force": True}, True, "forced"),
+        (keep_running, {}, True, "has not confirmed"),
+        (lambda h, s: (stop_primary(h, s), h.ignored.add("fence")), {}, False, "has not confirmed"),
+    ],
+)
+@simulated
+async def test_promotion_needs_one_means_of_fencing(
+    monkeypatch: pytest.MonkeyPatch, change: Change, options: Body, is_fenced: bool, expected: str
+) -> None:
+    run_command = AsyncMock(side_effect=lambda command, *_: Mock(ok=command[2] == "true"))
+    monkeypatch.setattr(operations, "run_command", run_command)
+    home, standby = create_regions()
+    standby.nodes["n1"].report["dcs_connected"] = False
+    change(home, standby)
+    is_promoted = expected in ("confirmed by its agents", "fencing command", "forced")
+    with nullcontext() if is_promoted else refused(expected):
+        result = await standby.run(operations.promote_region, skip_archive=True, **options)
+        assert (result.fields["fencing"], len(result.warnings)) == (expected, 1 + (expected == "forced"))
+    assert [(node, body["fencing"]) for node, _, body in standby.requests] == [("n2", expected)] * is_promoted
+    assert (home.region.is_fenced, run_command.called) == (is_fenced, "fencing command" in expected)
+
+
+@simulated
+async def test_dry_run_of_a_promotion_fences_nothing_and_a_replaced_region_stays_so(tmp_path: Path) -> None:
+    home, standby = create_regions()
+    stop_primary(home, standby)
+    plan = await standby.run(operations.promote_region, fencing_command=f"touch {tmp_path}/fenced", dry_run=True)
+    assert (plan.steps, plan.warnings) == (("fence main: fencing command", "promote", "a step"), ())
+    assert (home.requests, standby.requests, path_exists(tmp_path / "fenced")) == ([], [], False)
+    standby.take_over()
+    with refused("replaced by dr"):
+        await home.run(operations.promote_region)
+    standby.nodes["n1"].report["observed_state"] = "promoted"
+    standby.later(2, standby.nodes["n1"].report.clear)
+    for dry_run in (True, False):
+        with lasting(0 if dry_run else 2):
+            assert "already" in (await standby.run(operations.promote_region, dry_run=dry_run)).message
+
+
+@pytest.mark.parametrize(
+    ("report", "advances", "duration_s", "fact"),
+    [
+        ({"archive_fallback": ArchiveFallbackReport(FallbackState.READY, error="no access")}, False, 0, "no access"),
+        ({"streaming": False}, False, 30, "has not checked"),
+        ({"streaming": True}, True, 30, "has not checked"),
+        ({"streaming": False}, True, 40, None),
+    ],
+)
+@simulated
+async def test_archive_is_awaited_while_its_replay_advances(
+    report: Body, advances: bool, duration_s: int, fact: Any
+) -> None:
+    home, standby = create_regions(sizes=(1, 1))
+    stop_primary(home, standby)
+    node = standby.nodes["n1"]
+    node.report = dict(report)
+    standby.later(20, node.report.update, {"replay_lsn": Lsn(1)} if advances else {})
+    standby.later(40, node.report.update, EXHAUSTED)
+    with lasting(duration_s), refused(fact, "--skip-archive") if fact else nullcontext():
+        assert (await standby.run(operations.promote_region)).fields["promotion_ms"] == 40_000
+    assert (home.region.is_fenced, sum("archived WAL" in line for line in standby.lines)) == (bool(duration_s),) * 2
+
+
+@at_every_change()
+async def test_interrupted_rejoin_is_completed(interruption: Interruption) -> None:
+    home, standby = create_regions()
+    standby.take_over()
+    home.demote(is_fenced=True)
+    assert (await home.run(operations.rejoin_region, dry_run=True)).steps == ("rejoin", "a step")
+    await interruption.run(home.run(operations.rejoin_region))
+    result = await home.run(operations.rejoin_region)
+    assert (home.list_operations(), home.region.is_fenced) == (["rejoin"], False)
+    assert (result.fields, result.warnings) == ({"lost_transactions": 0}, ())
+
+
+@simulated
+async def test_rejoin_needs_a_newer_primary_and_names_what_it_could_not_count() -> None:
+    home, standby = create_regions()
+    with refused("main is the primary region"):
+        await home.run(operations.rejoin_region)
+    stop_primary(home, standby)
+    with refused("main has no primary"):
+        await standby.run(operations.rejoin_region)
+    standby.take_over()
+    home.later(2, lambda: home.demote(is_fenced=True))
+    for source, kind in (("n2", "rewind.failed"), ("n1", "region.rejoin_requested"), ("n1", "rewind.failed")):
+        await home.dcs.append_event(Event(0, source, kind, 1))
+    home.nodes["n2"].routes["GET /lost"] = disconnect
+    with lasting(2):
+        warnings = (await home.run(operations.rejoin_region)).warnings
+    assert [" ".join(warning.split()[:3]) for warning in warnings] == ["n2 does not", "n1 was cloned"]
+
+
+@pytest.mark.parametrize(
+    ("change", "is_run_on_standby", "remaining", "needs_force"),
+    [
+        (lambda h, s: None, False, "main", False),
+        (lambda h, s: None, True, "main", False),
+        (lambda h, s: s.stop_agents(), False, "main", True),
+        (lambda h, s: s.take_over(), False, "dr", True),
+    ],
+)
+@simulated
+async def test_removal_needs_force_unless_the_other_region_is_known_to_be_demoted(
+    change: Change, is_run_on_standby: bool, remaining: str, needs_force: bool
+) -> None:
+    home, standby = create_regions()
+    change(home, standby)
+    selected = standby if is_run_on_standby else home
+    plan = await selected.run(operations.remove_region, dry_run=True)
+    assert (plan.steps, len(plan.warnings)) == (("remove", "a step"), needs_force)
+    if needs_force:
+        with refused("--force"):
+            await selected.run(operations.remove_region)
+    assert home.requests == standby.requests == []
+    await selected.run(operations.remove_region, force=needs_force)
+    assert [region.name for region in (home, standby) if region.state.region is None] == [remaining]
