@@ -1,4 +1,4 @@
-"""The conversion of a primary and its standby in place, with real servers of two versions."""
+"""The conversion of a primary and its standby in place, with real servers."""
 
 import asyncio
 import itertools
@@ -15,17 +15,21 @@ import pytest
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
+from holdfast.features.upgrade.local import checks
 from holdfast.features.upgrade.local.node import NodeUpgrade
 from holdfast.features.upgrade.local.types import Converted, Stage
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.programs import run_program
+from holdfast.postgres.server import Server
 from holdfast.system.files import make_directory
 from holdfast.system.waiting import Wait
+from tests.support.ci import NOT_APPLICABLE
+from tests.support.installations import oldest_and_newest, readable
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, PASSWORD, Lab
-from tests.support.postgres.upgrades import build_settings, lab, new, start_primary
+from tests.support.postgres.upgrades import build_settings, lab, start_primary
 
-__all__ = ["lab", "new"]
+__all__ = ["lab"]
 
 SCHEMA = """
 CREATE EXTENSION amcheck;
@@ -46,6 +50,15 @@ SELECT msg FROM verify_heapam('items', check_toast => true)
 UNION ALL SELECT t_ctid::text FROM pg_check_visible('items')
 UNION ALL SELECT 'index' WHERE bt_index_parent_check('items_pkey', true)::text <> ''
 """
+
+
+@pytest.fixture
+def new(monkeypatch: pytest.MonkeyPatch) -> Installation:
+    """Return the newest version. pg_upgrade also converts to the same one, unless there are tablespaces."""
+    installations = oldest_and_newest()
+    if installations[0].major == installations[-1].major:
+        monkeypatch.setattr(checks, "check_programs", lambda *_: ())
+    return readable(installations[-1])
 
 
 def open_node(lab: Lab, node: str, new: Installation) -> NodeUpgrade:
@@ -85,6 +98,17 @@ def relocate(link: Path, target: Path) -> None:
     link.symlink_to(target)
 
 
+async def add_tablespace(lab: Lab, primary: Server) -> None:
+    """Stop the primary. Both nodes are on one host, so it moves its tablespace away from the recorded location."""
+    location = lab.root / "space"
+    make_directory(location, primary.instance.user)
+    await lab.execute("a", f"CREATE TABLESPACE space LOCATION '{location}'")
+    await primary.stop("fast", 60_000)
+    (link,) = (lab.data_dir("a") / "pg_tblspc").iterdir()
+    relocate(link, lab.root / "a" / "space")
+    make_directory(location, primary.instance.user)
+
+
 def list_leftovers(lab: Lab, major: int) -> list[Path]:
     return [*lab.root.rglob("*holdfast-upgrade*"), *lab.root.rglob("in-place.json"), *lab.root.rglob(f"PG_{major}_*")]
 
@@ -94,18 +118,13 @@ async def test_standby_keeps_its_own_files_and_can_be_promoted(lab: Lab, new: In
     a = await lab.primary()
     b, member = await lab.standby("b")
     await b.stop("fast", 60_000)
-    # Both nodes are on one host, so each moves the tablespace away from its recorded location.
-    location = lab.root / "space"
-    make_directory(location, a.instance.user)
-    await lab.execute("a", f"CREATE TABLESPACE space LOCATION '{location}'")
-    await a.stop("fast", 60_000)
-    (link,) = (lab.data_dir("a") / "pg_tblspc").iterdir()
-    relocate(link, lab.root / "a" / "space")
+    has_tablespace = old.major != new.major
+    if has_tablespace:
+        await add_tablespace(lab, a)
+        a = await start_primary(lab, "a")
     relocate(lab.data_dir("b") / "pg_wal", lab.root / "b" / "wal")
-    make_directory(location, a.instance.user)
-    a = await start_primary(lab, "a")
     await lab.join(b, "a", member)
-    await lab.execute("a", f"{SCHEMA}; ALTER TABLE items SET TABLESPACE space")
+    await lab.execute("a", SCHEMA + "; ALTER TABLE items SET TABLESPACE space" * has_tablespace)
     await lab.execute("a", "VACUUM items")
     await lab.execute("a", "ALTER SYSTEM SET work_mem = '7MB'")
     contents = await lab.execute("a", CONTENTS)
@@ -168,6 +187,8 @@ async def test_standby_keeps_its_own_files_and_can_be_promoted(lab: Lab, new: In
 
 @pytest.mark.extended
 async def test_result_equals_that_of_plain_pg_upgrade_and_can_be_cloned(lab: Lab, new: Installation) -> None:
+    if lab.installation.major == new.major:
+        pytest.skip(f"{NOT_APPLICABLE}only one major version of PostgreSQL is tested")
     options = ("--no-data-checksums",)
     a = await lab.primary(initdb_options=options, wal_segment_mib=4, data_dir=lab.root / "a" / "it's data")
     await lab.execute("a", SCHEMA)
@@ -202,6 +223,8 @@ async def test_result_equals_that_of_plain_pg_upgrade_and_can_be_cloned(lab: Lab
 @pytest.mark.extended
 @pytest.mark.parametrize("moment", ["dump", "restore", "ready", "started"])
 async def test_old_version_serves_again_with_its_unlogged_rows(lab: Lab, new: Installation, moment: str) -> None:
+    if lab.installation.major == new.major:
+        pytest.skip(f"{NOT_APPLICABLE}only one major version of PostgreSQL is tested")
     a = await lab.primary()
     make_directory(lab.root / "space", a.instance.user)
     await lab.execute("a", f"CREATE TABLESPACE space LOCATION '{lab.root / 'space'}'")

@@ -1,0 +1,3 @@
+from tests.support.postgres.fixtures import installation
+
+__all__ = ["installation"]
