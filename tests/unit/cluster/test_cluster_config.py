@@ -1,16 +1,19 @@
 """The checks that precede a change of the cluster-wide configuration."""
 
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from holdfast.api.agent_client import AgentReply, AgentUnavailableError
-from holdfast.cluster.cluster_config import change_config, read_config
+from holdfast.cluster.cluster_config import ConfigChangeResult, change_config, read_config
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 from tests.support.ha.builders import make_state
+from tests.support.procedures.cluster import ModelCluster
+from tests.support.procedures.interruption import lasting, refused, simulated
 
 CHANGE = {"work_mem": "8MB"}
 
@@ -81,3 +84,43 @@ async def test_newest_copy_is_read_if_the_dcs_has_lost_it_or_is_unavailable(clus
     for fault in (DcsFault.NONE, DcsFault.REFUSED):
         cluster.dcs().set_fault(fault)
         assert (await read_config(cluster)).config == newest
+
+
+@pytest.mark.parametrize(
+    ("fields", "duration_s", "is_pending", "is_ok"),
+    [
+        ({}, 0, False, True),
+        ({"is_applied": False}, 30, True, True),
+        ({"config": ClusterConfig()}, 30, True, True),
+        ({"config": ClusterConfig(), "error": "invalid"}, 0, True, False),
+        ({"started_at": None, "error": "invalid"}, 0, True, True),
+        (None, 0, True, True),
+    ],
+)
+@simulated
+async def test_result_names_the_nodes_that_have_not_reloaded(
+    fields: Any, duration_s: int, is_pending: bool, is_ok: bool
+) -> None:
+    cluster = ModelCluster(size=2)
+    cluster.nodes["n2"].config = fields
+    cluster.nodes["n2"].is_agent_up = fields is not None
+    base = await read_config(cluster.client)
+    with lasting(duration_s):
+        result = await change_config(cluster.client, base, CHANGE, ["local all all peer"])
+    assert (result.version, result.pending_nodes, result.ok) == (1, ["n2"] * is_pending, is_ok)
+    assert [event["names"] for event in await cluster.list_events("config.changed")] == ["work_mem, HBA rules"]
+
+
+@simulated
+async def test_unchanged_values_need_no_version_and_any_change_needs_etcd() -> None:
+    cluster = ModelCluster(size=1)
+    secret = "host all all all ldap ldapbindpasswd=x"
+    cluster.set_config(CHANGE, secret)
+    base = await read_config(cluster.client)
+    assert await change_config(cluster.client, base, CHANGE, [secret]) == ConfigChangeResult(1, nodes=base.nodes)
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+    with refused(error=DcsUnavailableError):
+        await change_config(cluster.client, await read_config(cluster.client), CHANGE, [secret])
+    cluster.hosts.clear()
+    with refused(error=DcsUnavailableError):
+        await read_config(cluster.client)

@@ -5,10 +5,12 @@ from collections.abc import AsyncGenerator
 from types import SimpleNamespace
 from typing import Any, cast
 
-from holdfast.cluster.event_stream import follow_events
+from holdfast.cluster.event_stream import follow_events, wait_for_events
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.event import Event
 from holdfast_lab.memory_dcs import MemoryDcs
+from tests.support.procedures.cluster import ModelCluster
+from tests.support.procedures.interruption import lasting, simulated
 
 
 async def test_stream_has_the_events_of_agents_and_sidecars_but_no_forged_one() -> None:
@@ -29,3 +31,16 @@ async def test_stream_has_the_events_of_agents_and_sidecars_but_no_forged_one() 
             pass
         assert batch == [held]
     await dcs.close()
+
+
+@simulated
+async def test_wait_ends_with_an_event_or_after_its_interval_but_not_with_another_key() -> None:
+    cluster = ModelCluster(size=1)
+    cluster.later(1, cluster.set_policy)
+    cluster.later(7, cluster.dcs.store, f"{cluster.keys.events}1", Event(1, "n1", "epoch.opened", 2).to_json())
+    async with contextlib.aclosing(
+        cast("AsyncGenerator[None]", wait_for_events(cluster.client, max_interval_s=5))
+    ) as rounds:
+        for duration_s in (0, 0, 5, 2):  # the second round is for the existing events
+            with lasting(duration_s, 0):
+                await anext(rounds)

@@ -211,8 +211,12 @@ STANDBY_REGION = {"primary": None, "relay": "n1", "voter_count": 0, "tolerates_p
         ([lambda c: c.set_policy(paused=True)], UNSAFE | {"paused": True}, "primary must not fail"),
         ([report_on("n2", isolation_reason="cut off")], {"healthy": False}, ""),
         ([stop_agent("n3")], UNSAFE | {"tolerates_standbys": 0, "lags_bytes": [None, 0, None]}, "not counting n3"),
-        ([report_failure], UNSAFE | {"primary_lost": "dead"}, "n1 has failed"),
-        ([ModelCluster.begin_failover], UNSAFE | NO_LAGS | {"epoch": 2, "primary": None}, "no primary"),
+        ([report_failure], {"healthy": False, "primary_lost": "dead"}, "n1 has failed"),
+        (
+            [ModelCluster.begin_failover],
+            UNSAFE | NO_LAGS | {"epoch": 2, "primary": None, "tolerates_standbys": 0},
+            "no primary",
+        ),
         ([ModelCluster.lose_state], NO_STATE | {"tolerates_standbys": 0}, "no primary"),
         ([ModelCluster.lose_state, stop_agent("n1")], NO_STATE | {"tolerates_standbys": 0}, "no cluster state, and"),
         (
@@ -253,13 +257,12 @@ async def test_findings_of_nodes_and_witnesses_have_their_subject_once() -> None
     }
     cluster.nodes["n3"].report = {"version": "9", "findings": (warning,), "wait_reason": "approve", "waiting_ms": 2999}
     status = await read_status(cluster.client)
-    assert [(f.code, f.subject) for f in status.list_findings() if f != status.size_limit] == [
+    assert [(f.code, f.subject) for f in status.list_findings()] == [
         ("operator_required", "n2"),
         ("disk_low", "n2"),
         ("disk_low", "n3"),
         ("holdfast_versions", ""),
     ]
     assert status.list_findings()[-1].detail.splitlines() == ["0 on n1, n2, proxy p1", "9 on n3"]
-    assert status.size_limit in status.list_findings()
     assert "(for 2 s" in str(status.wait_reason)
     assert sorted(status.metrics.values()) == [f"{cluster.url(name)}/metrics" for name in (*cluster.nodes, "p1")]

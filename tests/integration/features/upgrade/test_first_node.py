@@ -13,6 +13,7 @@ from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.pgwire.scram import ITERATIONS, derive_keys
 from holdfast.features.upgrade.inspection import COPY_ROLE, CopySource
 from holdfast.features.upgrade.node import FirstNode
+from holdfast.postgres.exemption import exempt
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.timelines import read_history
 from tests.support.installations import oldest_and_newest, readable
@@ -93,5 +94,5 @@ async def test_copy_has_exactly_the_commits_before_its_lsn(lab: Lab) -> None:
         query = f"""SELECT array_agg(id ORDER BY id), current_setting('work_mem'), to_regrole('{COPY_ROLE}'),
                           (SELECT count(*) FROM holdfast.epochs),
                           (SELECT count(*) FROM pg_stats WHERE tablename = 'items')
-                      FROM items"""
-        assert await (await session.execute(query.encode())).fetchall() == [([1, 2], "7MB", None, 0, 1)]
+                      FROM public.items"""
+        assert await (await session.execute(exempt(query).encode())).fetchall() == [([1, 2], "7MB", None, 0, 1)]

@@ -83,7 +83,8 @@ class ModelServer:
 
     @property
     def is_writable(self) -> bool:
-        return self is self.pair.old if self.fence is None else self.fence % 2 == 0
+        is_running = self is self.pair.old or None not in (self.fence, self.pair.target.find_state())
+        return is_running and (self.fence or 0) % 2 == 0
 
     def _run_hook(self, name: str) -> None:
         self.hooks.get(name, lambda: None)()
@@ -125,7 +126,7 @@ class ModelServer:
         return self.untrusted_code
 
     async def prepare(self) -> None:
-        self.fence = int(self is self.pair.new) if self.fence is None else self.fence
+        self.fence = self.fence or 0
 
     async def record_template_versions(self) -> None:
         pass
@@ -151,7 +152,7 @@ class ModelServer:
     async def settle(self, generation: int, is_active: bool) -> None:
         if self.fence is not None and (value := 2 * generation + (not is_active)) >= self.fence:
             self.fence = value
-            self.is_subscribed = not is_active
+            self.is_subscribed = not is_active and self.origin is not None
         self.pair.commit()
 
     async def settle_publishers(self, generation: int, is_active: bool) -> None:

@@ -10,7 +10,7 @@ from holdfast.core.model.inventory import DatabaseInventory, EventTrigger, Publi
 from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition
 from holdfast.core.model.server_view import Upstream
 from holdfast.features.adopt import rules
-from holdfast.features.adopt.types import AdoptionRecord, LoginRole, Parameter, ServerFacts, Slot
+from holdfast.features.adopt.types import AdoptionRecord, LoginRole, Parameter, ServerFacts, Slot, WalSenderInfo
 from tests.unit.proxy.test_hba_rules import parse_rule
 
 NODES = ("a", "b")
@@ -61,6 +61,9 @@ def check(**changes: Any) -> list[str]:
 def test_standby_on_the_primarys_history_is_accepted() -> None:
     assert check() == []
     assert check(patroni={"pause": True}) == []
+    assert check(is_streaming=False, schema_comment=RECORD.marker) == []
+    assert rules.check_against_record(STANDBY, "b", NODES[::-1], RECORD) == []
+    assert "use a, b" in rules.check_against_record(STANDBY, "b", (*NODES, "c"), RECORD)[0]
 
 
 @pytest.mark.parametrize(
@@ -89,6 +92,9 @@ def test_primary_needs_a_standby_and_free_slots() -> None:
     assert rules.check_primary(STANDBY, NODES, 2) == []
     assert "at least 3" in rules.check_primary(STANDBY, NODES, 3)[0]
     assert "requires a standby" in rules.check_primary(STANDBY, ("a",), 1)[0]
+    senders = 10 * (WalSenderInfo("", None, True, 0),)
+    assert rules.check_primary(replace(STANDBY, senders=senders[1:]), NODES, 2) == []
+    assert "max_wal_senders" in rules.check_primary(replace(STANDBY, senders=senders), NODES, 2)[0]
     triggers = (EventTrigger("ordinary", "O"), EventTrigger("always", "A"))
     objects = DatabaseInventory("postgres", publications=(Publication("p", True),), event_triggers=triggers)
     publication, trigger = rules.check_primary(replace(STANDBY, objects=objects), NODES, 2)
@@ -129,6 +135,13 @@ def test_effects_of_tls_on_direct_clients_are_announced() -> None:
     certificate, plaintext = rules.list_tls_overrides(facts, keeps_certificate=False, require_tls=True)
     assert "a.crt is replaced" in certificate
     assert "2 are open now" in plaintext
+    facts = replace(STANDBY, parameters={"ssl": Parameter("off", False)})
+    assert "hostssl" in rules.list_tls_overrides(facts, keeps_certificate=True, require_tls=False)[0]
+
+
+def test_databases_with_unlogged_tables_are_announced() -> None:
+    assert rules.list_content_notes(STANDBY) == []
+    assert "shop" in rules.list_content_notes(replace(STANDBY, unlogged_databases=("shop",)))[0]
 
 
 def test_logins_that_a_proxy_cannot_serve_are_announced() -> None:
@@ -145,6 +158,7 @@ def test_logins_that_a_proxy_cannot_serve_are_announced() -> None:
     assert "(roles alice): a proxy does not support the method gss" in list_notes("+staff ::/0 gss")
     assert "(roles alice): a proxy does not support the method trust" in list_notes("all ::/0 trust")
     assert "(roles alice, dba): a proxy does not support host names" in list_notes("all db.example md5")
+    assert "the method password" in list_notes("all ::/0 password")
     certificates = list_notes("all ::/0 cert clientcert=verify-full clientname=CN")
     assert "(roles alice): a proxy needs proxy.server_tls_cert_file" in certificates
     assert "(roles dba): a proxy does not support a certificate" in certificates

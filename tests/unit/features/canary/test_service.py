@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
+from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.features.canary import service
 from holdfast.features.canary.service import AgentControls, TrialService
 from holdfast.features.canary.timeouts import CanaryTimeouts
@@ -125,3 +126,59 @@ async def test_rollback_uses_previous_binaries_or_excludes_node(node: Node, prev
     status = await node.finish_rollback()
     expected = (PREVIOUS, False, 0) if previous else (NEW, True, 1)
     assert (node.binaries, status.is_excluded, node.set_policy.await_count) == expected
+
+
+async def test_kept_change_needs_no_restart_and_only_its_own_command_decides(node: Node) -> None:
+    await node.send("begin", parameters=CHANGE)
+    await node.restart()
+    with pytest.raises(HoldfastError, match="earlier canary"):
+        await node.service.handle(TrialRequest("another", "begin"))
+    assert (await node.service.handle(TrialRequest("another", "roll_back"))).state == "ended"
+    assert await node.send("renew") == TrialStatus("active")
+    assert await node.send("keep", text="no harm") == await node.send("roll_back") == TrialStatus("ended", "no harm")
+    assert await node.service.prepare_promotion()
+    assert (node.configured, node.instance.postmaster_pid) == (None, 2)
+    assert [call.args[0] for call in node.agent.event_log.record.call_args_list] == ["canary.started", "canary.kept"]
+
+
+async def test_stop_during_a_failover_is_no_crash(node: Node) -> None:
+    await node.send("begin", parameters=CHANGE)
+    node.agent.epoch = 2
+    await node.start()
+    assert not (await node.finish_rollback()).has_crashed
+
+
+async def test_rollback_waits_for_the_server_and_repeats_a_failed_reload(node: Node) -> None:
+    await node.send("begin", parameters=CHANGE)
+    node.instance.apply_config = AsyncMock(side_effect=[PostgresError("no response"), OSError("no space"), None])
+    node.instance.has_accepted_connection = False
+    await node.send("roll_back")
+    await node.service._roll_back()
+    node.instance.has_accepted_connection = True
+    assert (await node.finish_rollback()).state == "ended"
+    assert node.instance.apply_config.await_count == 3
+
+
+async def test_node_is_excluded_if_the_previous_binaries_vanish(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.read_status.return_value = NodeConfigStatus(ClusterConfig(), previous_bin_dir="/previous")
+    await node.send("begin", includes_binaries=True)
+    await node.restart()
+    monkeypatch.setattr(service, "inspect_bin_dir", lambda path, source: "it does not exist")
+    await node.send("roll_back")
+    assert (await node.finish_rollback()).is_excluded
+    node.set_policy.assert_awaited_once_with({"nodes": {"n2": {"readable": False}}})
+
+
+@pytest.mark.parametrize(
+    ("body", "error", "status"),
+    [
+        (b"{}", None, 400),
+        (TrialRequest("id", "begin").to_json(), None, 200),
+        (TrialRequest("id", "begin").to_json(), OSError("no space"), 503),
+        (TrialRequest("id", "begin").to_json(), PostgresError("no response"), 503),
+    ],
+)
+async def test_route_answers_an_error_with_its_status(node: Node, body: bytes, error: Any, status: int) -> None:
+    node.instance.apply_config.side_effect = error
+    response = await service.build_route(node.service).handler(Mock(read=AsyncMock(return_value=body)))
+    assert response.status == status

@@ -10,10 +10,10 @@ import pytest
 
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.drain import ClientBackend, DrainOptions
-from holdfast.core.model.errors import BackupError, PostgresError
+from holdfast.core.model.errors import BackupError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.types import JobAccess, JobStatus
-from holdfast.features.upgrade.in_place import operations
+from holdfast.features.upgrade.in_place import operations, service
 from holdfast.features.upgrade.in_place.types import UpgradeOperation, UpgradeRequest
 from holdfast.features.upgrade.local.types import Stage, UpgradeCheck
 from holdfast.features.upgrade.timeouts import InPlaceUpgradeTimeouts
@@ -356,3 +356,45 @@ async def test_incomplete_or_outdated_request_is_refused(node: str, operation: s
     with refused(fact):
         await cluster.models[node].service.execute(UpgradeRequest(UpgradeOperation(operation), **fields))
     assert (cluster.nodes[node].is_running, cluster.models[node].stage) == (True, Stage.NONE)
+
+
+@pytest.mark.parametrize(
+    ("method", "body", "status"),
+    [
+        ("GET", b"", 200),
+        ("POST", UpgradeRequest(UpgradeOperation.DISCARD).to_json(), 200),
+        ("POST", UpgradeRequest(UpgradeOperation.CHECK).to_json(), 503),
+        ("POST", b"{}", 400),
+    ],
+)
+@simulated
+async def test_route_answers_an_error_with_its_status(method: str, body: bytes, status: int) -> None:
+    route, *_ = service.build_routes(InPlaceCluster(1).models["n1"].service)
+    response = await route.handler(Mock(method=method, headers={}, read=AsyncMock(return_value=body)))
+    assert response.status == status
+
+
+@pytest.mark.parametrize(
+    ("stage", "work", "after"),
+    [
+        (Stage.PREPARED, [], Stage.PREPARED),
+        (Stage.CONVERTING, ["revert"], Stage.NONE),
+        (Stage.READY, ["suspend"], Stage.READY),
+        (Stage.INSTALLING, ["activate"], Stage.ACTIVE),
+    ],
+)
+@simulated
+async def test_starting_agent_settles_what_needs_no_cluster_state(stage: Stage, work: list[str], after: Stage) -> None:
+    cluster = InPlaceCluster(1)
+    host = cluster.models["n1"]
+    host.stage = stage
+    if stage is Stage.INSTALLING:
+        cluster.change_state(system_identifier="new")
+    settings = Mock(**{"postgres.data_dir.resolve.return_value": host})
+    if work:
+        host.hooks[work[0]] = fail(OSError("no space"))
+        with refused("no space", error=HostEnvironmentError):
+            await service.recover_directory(settings)
+        host.done.clear()
+    await service.recover_directory(settings)
+    assert (host.done, host.stage) == (["discard_trial", *work], after)

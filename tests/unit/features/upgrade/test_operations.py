@@ -1,10 +1,11 @@
 """``start``, ``abort`` and ``finish`` of an upgrade with a second cluster, on modelled clusters."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -23,7 +24,7 @@ from holdfast.features.upgrade.preflight import UpgradeRefusedError
 from holdfast.features.upgrade.types import Refusal
 from holdfast.postgres.installation import Installation
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.features.upgrade.model import FEED, OWN_SLOT, SETTINGS, ModelServer, ModelUpgrade
+from tests.support.features.upgrade.model import FEED, OWN_SLOT, SERVER, SETTINGS, ModelServer, ModelUpgrade
 from tests.support.procedures.cluster import Reply
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
 
@@ -114,6 +115,8 @@ async def test_interrupted_finish_is_completed_or_rolled_back(interruption: Inte
         assert_ended(pair, pair.old)
         return
     if pair.source.has_procedure():
+        (status,) = await list_procedures(pair.source.client)
+        assert status.abort_command is None or (pair.move and not pair.move.is_final)
         pair.old.slots.append(FEED if pair.move and pair.move.is_final else OWN_SLOT)  # too late to matter
         await pair.finish()
     assert_ended(pair, pair.new)
@@ -389,3 +392,27 @@ async def test_failed_abort_can_only_be_continued() -> None:
         await pair.abort()
     with refused("major abort"):
         await pair.finish()
+
+
+@pytest.mark.parametrize(
+    ("named", "installed", "expected"),
+    [
+        (None, {"/old": 15, "/system": 15}, "/old"),
+        (None, {"/old": 16, "/system": 15}, "/system"),
+        (None, {"/system": 15}, "/system"),
+        (None, {"/old": 16}, None),
+        ("/named", {"/old": 15, "/named": 15}, "/named"),
+        ("/named", {"/system": 15, "/named": 16}, None),
+        ("/named", {"/system": 15}, None),
+    ],
+)
+def test_old_programs_are_the_named_ones_or_those_of_the_source_or_the_system(
+    monkeypatch: pytest.MonkeyPatch, named: str | None, installed: dict[str, int], expected: str | None
+) -> None:
+    found = {Path(path): Installation(Path(path), (major, 1), "") for path, major in installed.items()}
+    system = [found.get(Path("/system"), ConfigurationError("none"))]
+    monkeypatch.setattr(preflight, "inspect_bin_dir", lambda path, source: found.get(path, "absent"))
+    monkeypatch.setattr(preflight, "find_default_installation", Mock(side_effect=system))
+    monkeypatch.setattr(preflight, "ensure_readable", lambda user, installation, copies: installation)
+    with nullcontext() if expected else refused(named or "/old", "--source-bin-dir"):
+        assert str(preflight.find_old_installation(Mock(), SERVER, Path(named) if named else None).bin_dir) == expected

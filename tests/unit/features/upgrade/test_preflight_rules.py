@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.core.config.policy import NodeTags, Policy
+from holdfast.core.model.inventory import DatabaseInventory, EventTrigger, Publication
 from holdfast.core.pgwire.scram import derive_keys
 from holdfast.features.upgrade import rules
 from holdfast.features.upgrade.preflight import check_target
@@ -27,11 +28,13 @@ def test_server_refusals_name_every_object() -> None:
         SERVER,
         settings=SETTINGS | {"wal_level": "replica"},
         closed_databases=("old",),
+        invalid_databases=("dropped",),
+        in_place_tablespaces=("inner",),
         logical_slots=("debezium",),
         prepared_transactions=("'t1' in database app",),
     )
     refusals = list(map(str, rules.check_server(server)))
-    expected = ("wal_level=logical", "database old", "'t1'", "slot debezium")
+    expected = ("wal_level=logical", "database old", "database dropped", "tablespace inner", "'t1'", "slot debezium")
     assert all(text in refusal for text, refusal in zip(expected, refusals, strict=True))
 
 
@@ -60,8 +63,21 @@ def test_secret_of_an_unchanged_password_is_recognized() -> None:
 
 
 def test_space_needs_a_margin() -> None:
-    assert list(rules.check_space("n1", 2**30, 2**30))
-    assert not list(rules.check_space("n1", 2**31, 2**30))
+    (refusal,) = rules.check_space("n1", 1200 * 2**20 - 1, 1000 * 2**20)
+    assert ("1,199 MiB" in refusal.problem, "1,200 MiB" in refusal.problem) == (True, True)
+    assert not list(rules.check_space("n1", 1200 * 2**20, 1000 * 2**20))
+
+
+def test_objects_that_replication_cannot_handle_are_named_except_for_the_own_subscription() -> None:
+    database = DatabaseInventory(
+        "app",
+        unlogged_relations=("cache",),
+        publications=(Publication("everything", True), Publication("some", False)),
+        subscriptions=("holdfast_upgrade", "feed"),
+        event_triggers=(EventTrigger("ordinary", "O"), EventTrigger("always", "A")),
+    )
+    names = ("cache", "everything", "feed", "always")
+    assert all(name in problem for name, (problem, _) in zip(names, rules.check_objects(database), strict=True))
 
 
 @pytest.mark.parametrize(
