@@ -83,6 +83,16 @@ def refuse(message: str, status: int = 409) -> Route:
     return lambda node, body: Reply(message, status)
 
 
+def both(first: Callable[..., object], second: Callable[..., object]) -> Callable[..., object]:
+    """Combine two changes for a row of a table, or an effect and the response of a route."""
+
+    def run(*arguments: object) -> object:
+        first(*arguments)
+        return second(*arguments)
+
+    return run
+
+
 def disconnect(node: ModelNode, body: Body) -> None:
     raise AgentUnavailableError("connection reset")
 
@@ -345,7 +355,7 @@ class ModelCluster:
         if not node.is_running:
             return NodeConfigStatus(self.config)
         fields: dict[str, Any] = {"config": self.config, "is_applied": True, "started_at": str(node.starts)}
-        return NodeConfigStatus(**fields | {"server_version": "18.1"} | node.config)
+        return NodeConfigStatus(**fields | node.config)
 
     def start(self, node: ModelNode) -> None:
         """Start a server, which applies its pending changes unless it is a standby that the primary's limits bind."""

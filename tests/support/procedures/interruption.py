@@ -104,9 +104,13 @@ def simulated[**P](test: Test[P]) -> Callable[P, None]:
     async def call_at_once(function: Callable[..., object], *arguments: object) -> object:
         return function(*arguments)
 
+    def clock() -> float:
+        return (
+            1024 + asyncio.get_running_loop().time()
+        )  # an origin of 0 would hide the confusion of times and durations
+
     @functools.wraps(test)
     async def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        clock = asyncio.get_running_loop().time
         with mock.patch.object(time, "monotonic", clock), mock.patch.object(asyncio, "to_thread", call_at_once):
             try:
                 await test(*args, **kwargs)

@@ -15,7 +15,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Route, disconnect, refuse
+from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Route, both, disconnect, refuse
 from tests.support.procedures.interruption import lasting, refused, simulated
 
 Change = Callable[[ModelCluster], object]
@@ -46,8 +46,8 @@ async def time_out(node: ModelNode, body: Body) -> None:
         (3, lambda c: c.dcs.set_fault(DcsFault.REFUSED), False),
         (3, keep_n3_out, False),
         (3, see_n3_catch_up, False),
-        (3, lambda c: (c.set_policy(durability="degrading"), c.set_num_sync(0)), False),
-        (3, lambda c: (c.set_policy(durability="asynchronous"), c.set_num_sync(0)), True),
+        (3, both(lambda c: c.set_policy(durability="degrading"), lambda c: c.set_num_sync(0)), False),
+        (3, both(lambda c: c.set_policy(durability="asynchronous"), lambda c: c.set_num_sync(0)), True),
         (3, lambda c: setattr(c.nodes["n1"], "is_agent_up", False), False),
         (3, lambda c: setattr(c.nodes["n3"], "is_agent_up", False), False),
         (3, lambda c: c.nodes["n3"].report.update(status=ServerStatus.UNRESPONSIVE), False),
@@ -62,9 +62,9 @@ async def time_out(node: ModelNode, body: Body) -> None:
         (1, lambda c: None, True),
         (1, lambda c: setattr(c.nodes["n1"], "is_running", False), False),
         (3, ModelCluster.make_standby_region, True),
-        (3, lambda c: (c.make_standby_region(), c.change_record("n3", epoch=0)), False),
-        (3, lambda c: (c.make_standby_region(), c.nodes["n3"].report.update(streaming=False)), False),
-        (3, lambda c: (c.make_standby_region(), setattr(c.nodes["n3"], "is_agent_up", False)), False),
+        (3, both(lambda c: c.make_standby_region(), lambda c: c.change_record("n3", epoch=0)), False),
+        (3, both(lambda c: c.make_standby_region(), lambda c: c.nodes["n3"].report.update(streaming=False)), False),
+        (3, both(lambda c: c.make_standby_region(), lambda c: setattr(c.nodes["n3"], "is_agent_up", False)), False),
     ],
 )
 @simulated
@@ -91,9 +91,9 @@ def stop(cluster: ModelCluster, goal_state: str = "stop") -> None:
         (lambda c: setattr(c.nodes["n1"], "is_agent_up", False), None, False),
         (lambda c: c.dcs.set_fault(DcsFault.REFUSED), None, False),
         (ModelCluster.make_standby_region, None, True),
-        (lambda c: (c.make_standby_region(), stop(c)), None, False),
-        (lambda c: (c.make_standby_region(), c.hosts.clear()), None, False),
-        (lambda c: (c.make_standby_region(), stop(c, "region_fenced")), None, True),
+        (both(lambda c: c.make_standby_region(), stop), None, False),
+        (both(lambda c: c.make_standby_region(), lambda c: c.hosts.clear()), None, False),
+        (both(lambda c: c.make_standby_region(), lambda c: stop(c, "region_fenced")), None, True),
     ],
 )
 @simulated

@@ -16,7 +16,7 @@ EARLIER = ClusterMove("first", "main", "main")
 
 def create(move: ClusterMove | None) -> tuple[ModelCluster, ModelCluster]:
     source = ModelCluster(size=1)
-    source.dcs.store(source.keys.cluster_move, move and move.to_json())
+    source.dcs.store(source.keys.cluster_move, None if move is None else move.to_json())
     return source, ModelCluster("next", 1)
 
 

@@ -1,12 +1,22 @@
 """The assessment of a proxy's response, and the declaration of proxies."""
 
+import asyncio
+import errno
 from dataclasses import replace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast.api.proxy_status import ProxyResponse
-from holdfast.cluster.components import assess_proxy, redeclare_proxy, remove_proxy
+from holdfast.cluster.components import (
+    ComponentSurvey,
+    assess_proxy,
+    find_unreachable_hosts,
+    redeclare_proxy,
+    remove_proxy,
+    survey_components,
+)
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.proxy_hosts import read_proxy_hosts
@@ -79,3 +89,59 @@ async def test_removed_proxy_keeps_its_address_only_while_it_runs(host: str, is_
     assert cluster.client.topology.proxies == (other, record)[: 1 + is_running]
     await redeclare_proxy(cluster.client, "n2")
     assert ("n2" in await list_removed()) is not is_running
+
+
+def set_network(monkeypatch: pytest.MonkeyPatch, outcomes: dict[str, Exception | str]) -> None:
+    """Let a connection to each ``host:port`` raise an error, or reach a peer address. Others get no response."""
+
+    async def connect(host: str, port: object) -> tuple[None, Mock]:
+        if (outcome := outcomes.get(f"{host}:{port}")) is None:
+            await asyncio.Event().wait()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return None, Mock(get_extra_info={"socket": Mock(), "peername": (outcome, 1), "sockname": ("local", 2)}.get)
+
+    monkeypatch.setattr(asyncio, "open_connection", connect)
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "proxy_status", "is_unreachable"),
+    [
+        ({}, None, True),
+        ({"n2.main:8008": OSError(errno.EHOSTUNREACH, "")}, None, True),
+        ({"n2.main:8008": ConnectionRefusedError()}, None, False),
+        ({"n2.main:8008": UnicodeError()}, None, False),
+        ({"n2.main:5432": "remote"}, None, False),
+        ({"n2.main:6432": "remote"}, None, False),
+        ({}, PROXY_STATUS, False),
+    ],
+)
+@simulated
+async def test_host_is_unreachable_only_if_all_its_ports_are_silent(
+    monkeypatch: pytest.MonkeyPatch, outcomes: Any, proxy_status: Any, is_unreachable: bool
+) -> None:
+    set_network(monkeypatch, outcomes)
+    cluster = ModelCluster()
+    cluster.nodes["n2"].is_agent_up = False
+    proxy = replace(PROXY, write_address="n2.main:6432", api_url="http://n2.main:8009")
+    survey = ComponentSurvey(responses=(ProxyResponse(proxy, proxy_status),))
+    hosts = await find_unreachable_hosts(cluster.client.topology, await cluster.client.fetch_reports(), survey)
+    assert hosts == ("n2",) * is_unreachable
+
+
+@pytest.mark.parametrize(
+    ("other", "waiters", "is_reported"),
+    [("remote", 0, True), ("remote", 1, False), ("local", 0, False), (OSError(), 0, False)],
+)
+@simulated
+async def test_closed_port_counts_only_if_this_host_reaches_another_proxy(
+    monkeypatch: pytest.MonkeyPatch, other: Any, waiters: int, is_reported: bool
+) -> None:
+    set_network(monkeypatch, {"p2.main:6432": other})
+    cluster = ModelCluster()
+    statuses: list[Any] = [PROXY_STATUS | {"login_storm_waiters": waiters}, PROXY_STATUS]
+    answers = [
+        ProxyResponse(cluster.add_proxy(name), status) for name, status in zip(("p1", "p2"), statuses, strict=True)
+    ]
+    survey = await survey_components(cluster.client, await cluster.client.fetch_reports(), answers, {}, serving=True)
+    assert ("p1.main:6432: timed out" in str(survey.components)) is is_reported

@@ -14,7 +14,7 @@ from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.local_member import LocalMember
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.procedures.cluster import STALL_S, ModelCluster, Reply, disconnect
+from tests.support.procedures.cluster import STALL_S, ModelCluster, Reply, both, disconnect
 from tests.support.procedures.interruption import Interruption, at_every_change, lasting, refused, simulated
 
 LOCAL = LocalMember("n2", "http://n2:2380", "http://n2:2379", Path("/etcd"), True)
@@ -106,7 +106,9 @@ async def test_working_primary_is_left_alone() -> None:
     [
         (lambda c: setattr(c.nodes["n3"], "is_agent_up", False), "the cluster has changed"),
         (
-            lambda c: c.routes.update({"POST /authorize": lambda *_: (c.change_state(generation=9), Reply())[1]}),
+            lambda c: c.routes.update(
+                {"POST /authorize": both(lambda *_: c.change_state(generation=9), lambda *_: Reply())}
+            ),
             "concurrently",
         ),
         (lambda c: c.routes.update({"POST /authorize": lambda *_: Reply("", 403)}), "operator right"),
@@ -179,7 +181,11 @@ async def test_provisional_plan_counts_on_the_local_node_and_the_responding_ones
         (lambda c, patch: None, "n9", "no such node"),
         (lambda c, patch: None, "n1", "to n1"),
         (lambda c, patch: patch.setattr(failover, "find_local_member", lambda _: None), None, "--force-new-cluster"),
-        (lambda c, patch: (c.lose_etcd(patch, is_witness=True), c.hosts.clear()), None, "is a witness"),
+        (
+            both(lambda c, patch: c.lose_etcd(patch, is_witness=True), lambda c, patch: c.hosts.clear()),
+            None,
+            "is a witness",
+        ),
     ],
 )
 @simulated

@@ -14,7 +14,7 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, disconnect, refuse
+from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, both, disconnect, refuse
 from tests.support.procedures.interruption import Interruption, at_every_change, lasting, refused, simulated
 
 ADD, REMOVE, REINIT = NodeOperation
@@ -192,7 +192,9 @@ async def test_reason_for_a_wait_is_shown_once(
     operation: NodeOperation, node: str, change: Change, expected: str
 ) -> None:
     cluster = Cluster()
-    cluster.later(0.01, lambda: (cluster.later(0.4, setattr, cluster, "state", cluster.state), change(cluster)))
+    cluster.later(
+        0.01, both(lambda: cluster.later(0.4, setattr, cluster, "state", cluster.state), lambda: change(cluster))
+    )
     cluster.later(0.4, cluster.dcs.set_fault, DcsFault.NONE)
     await cluster.change(operation, node)
     assert expected in cluster.lines[1]

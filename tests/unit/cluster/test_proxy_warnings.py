@@ -23,6 +23,7 @@ LIMIT = {
     "waiting": 2,
 }
 ADMISSION = {"ramp": None, "limit": None, "waiting": 3, "recent_waiting": 0, "recent_rejected": 0}
+QUARANTINED = {"id": "q9", "state": "limited", "in_flight": 1, "waiting": 2, "refused": 5}
 RAMP = {"held": False, "percent": 40, "limit": 8, "baseline": 20, "epoch": 2}
 
 
@@ -69,6 +70,7 @@ def test_proxy_without_an_active_restriction_has_no_finding(changes: dict[str, A
         ({"findings": [Finding("x", WARNING, "").to_dict()]}, "x", WARNING, (), ()),
         ({"login_storm_waiters": 70}, "login_storm", WARNING, ("70",), ()),
         ({"breakers": [BREAKER]}, "circuit_open", WARNING, ("n2", "2500.0 s", "7"), ()),
+        ({"quarantine": [QUARANTINED]}, "crashing_query", WARNING, ("q9", "5 refused"), ()),
         (standby(), "reads_excluded", NOTICE, ("n2", "2500.0 s"), ()),
         (standby(lag_ms=None), "reads_excluded", NOTICE, ("n2",), ()),
         (pool(), "pool_exhausted", WARNING, ("app", "shop", "95 %", "default_pool_size"), ("0 sessions",)),

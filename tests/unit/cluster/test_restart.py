@@ -1,5 +1,6 @@
 """Planned restarts of modelled nodes. The model fails if two servers are stopped together."""
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -18,7 +19,17 @@ from holdfast.core.model.node_report import ReplicaReport
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
 from tests.support.ha.builders import at
-from tests.support.procedures.cluster import END_LSN, STALL_S, Body, ModelCluster, ModelNode, Reply, disconnect, refuse
+from tests.support.procedures.cluster import (
+    END_LSN,
+    STALL_S,
+    Body,
+    ModelCluster,
+    ModelNode,
+    Reply,
+    both,
+    disconnect,
+    refuse,
+)
 from tests.support.procedures.interruption import Interruption, at_every_change, lasting, refused, simulated
 
 Change = Callable[[ModelCluster], object]
@@ -130,8 +141,9 @@ async def test_only_standby_is_restarted_only_by_force() -> None:
 @simulated
 async def test_each_step_checks_the_cluster_again(change: Change, fact: str) -> None:
     cluster = ModelCluster()
+    cluster.on_line("step 2", lambda: change(cluster))
     with refused(fact):
-        await restart_rolling(cluster.client, lambda line: change(cluster) if line.startswith("step 2") else None)
+        await roll(cluster)
     assert count_restarts(cluster) == [0, 1, 0]
 
 
@@ -145,6 +157,7 @@ async def test_restart_of_pending_nodes_does_not_complete_that_of_all_nodes() ->
     assert await roll(cluster, only_pending=True) == ["n3 standby"]
     assert [s.resume_command for s in await list_procedures(cluster.client)] == ["holdfast restart --rolling"]
     assert await roll(cluster) == ["n1 switchover"]
+    assert not cluster.has_shown("still pending")
 
 
 @simulated
@@ -187,8 +200,17 @@ def set_sender(cluster: ModelCluster, state: str, flush_lsn: int | None) -> None
         (lambda c: c.change_state(committed=replace(c.state.committed, quorum=NO_QUORUM)), False),
         (ModelCluster.begin_failover, False),
         (ModelCluster.make_standby_region, True),
-        (lambda c: (c.make_standby_region(), c.nodes["n2"].report.update(replay_lsn=Lsn(END_LSN - 1))), False),
-        (lambda c: (c.make_standby_region(), c.nodes["n2"].routes.update({"GET /replica": refuse("", 503)})), False),
+        (
+            both(lambda c: c.make_standby_region(), lambda c: c.nodes["n2"].report.update(replay_lsn=Lsn(END_LSN - 1))),
+            False,
+        ),
+        (
+            both(
+                lambda c: c.make_standby_region(),
+                lambda c: c.nodes["n2"].routes.update({"GET /replica": refuse("", 503)}),
+            ),
+            False,
+        ),
     ],
 )
 @simulated
@@ -258,6 +280,19 @@ async def test_restart_of_one_node_passes_the_drain_options_and_has_a_dry_run() 
     assert await restart_node(cluster.client, "n1", cluster.show, drain=drain) == planned
     assert [step.method for step in planned] == ["in place"]
     assert cluster.requests == [("n1", "/restart", {"role": "primary"} | drain.to_body())]
+
+
+@pytest.mark.parametrize(("is_dry_run", "limit_s"), [(True, STALL_S), (False, STALL_S + 120)])
+@simulated
+async def test_only_the_restart_itself_has_the_time_for_a_drain(is_dry_run: bool, limit_s: int) -> None:
+    async def hang(node: ModelNode, body: Body) -> Reply:
+        await asyncio.sleep(1000 * (body.get("dry_run", False) is is_dry_run))
+        return Reply()
+
+    cluster = ModelCluster()
+    cluster.routes["POST /restart"] = hang
+    with lasting(limit_s), refused("n2", "timed out"):
+        await restart_node(cluster.client, "n2", cluster.show)
 
 
 def create_restartable_agents(restart_s: float = 1) -> ModelCluster:

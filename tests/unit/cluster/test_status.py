@@ -1,5 +1,6 @@
 """The cluster status, and its descriptions of fault tolerance and durability."""
 
+import asyncio
 import socket
 from collections.abc import Callable
 from dataclasses import replace
@@ -30,7 +31,7 @@ from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import find_external_changes
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.ha.builders import at, make_health, make_state, observation, report
-from tests.support.procedures.cluster import END_LSN, PROXY_STATUS, ModelCluster
+from tests.support.procedures.cluster import END_LSN, PROXY_STATUS, ModelCluster, both
 from tests.support.procedures.interruption import simulated
 
 N2 = Member("n2", "00000002")
@@ -177,7 +178,9 @@ def report_failure(cluster: ModelCluster) -> None:
 
 def follow_region(lag_bytes: int | None) -> Callable[[ModelCluster], object]:
     health = RegionHealth(RegionRole.STANDBY, "dr", 1, True, True, lag_bytes)
-    return lambda cluster: (cluster.make_standby_region(), cluster.nodes["n1"].report.update(region=health))
+    return both(
+        lambda cluster: cluster.make_standby_region(), lambda cluster: cluster.nodes["n1"].report.update(region=health)
+    )
 
 
 HEALTHY = {
@@ -211,6 +214,11 @@ STANDBY_REGION = {"primary": None, "relay": "n1", "voter_count": 0, "tolerates_p
         ([lambda c: c.set_policy(paused=True)], UNSAFE | {"paused": True}, "primary must not fail"),
         ([report_on("n2", isolation_reason="cut off")], {"healthy": False}, ""),
         ([stop_agent("n3")], UNSAFE | {"tolerates_standbys": 0, "lags_bytes": [None, 0, None]}, "not counting n3"),
+        (
+            [lambda c: c.set_policy(durability="asynchronous", max_failover_lag_bytes=77), lambda c: c.set_num_sync(0)],
+            {"tolerates_primary": False, "tolerates_standbys": 2},
+            "up to 77 bytes",
+        ),
         ([report_failure], {"healthy": False, "primary_lost": "dead"}, "n1 has failed"),
         (
             [ModelCluster.begin_failover],
@@ -242,6 +250,10 @@ async def test_status_differs_from_a_healthy_one_only_as_expected(changes: Any, 
     values = status.to_dict() | {"lags_bytes": [n.lag_bytes for n in status.nodes], "voter_count": len(status.voters)}
     assert {name: values[name] for name in HEALTHY} == HEALTHY | expected
     assert fact in status.tolerates
+    assert (len(status.consoles), status.list_findings() if status.healthy else []) == (3, [])
+    assert [node.streaming for node in status.nodes] == [
+        cluster.is_streaming(node) if node.is_agent_up else None for node in cluster.nodes.values()
+    ]
     assert bool(status.policy) is status.dcs_reachable
     assert (status.quorum is None) is (status.durability is None) is (status.epoch is None or status.region is not None)
     assert [finding.code for finding in explain_degradation(status, [])] == ["cluster_degraded"] * (not status.healthy)
@@ -266,3 +278,39 @@ async def test_findings_of_nodes_and_witnesses_have_their_subject_once() -> None
     assert status.list_findings()[-1].detail.splitlines() == ["0 on n1, n2, proxy p1", "9 on n3"]
     assert "(for 2 s" in str(status.wait_reason)
     assert sorted(status.metrics.values()) == [f"{cluster.url(name)}/metrics" for name in (*cluster.nodes, "p1")]
+
+
+@pytest.mark.parametrize(
+    ("waiting_ms", "expected"), [(None, "approve"), (999, "approve"), (1000, "approve (for 1 s so far)")]
+)
+@simulated
+async def test_reason_for_a_wait_has_its_duration_from_a_second_on(waiting_ms: int | None, expected: str) -> None:
+    cluster = add_proxy(ModelCluster())
+    assert (await read_status(cluster.client)).wait_reason is None
+    cluster.nodes["n3"].report = {"wait_reason": "approve", "waiting_ms": waiting_ms}
+    assert (await read_status(cluster.client)).wait_reason == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "delay_s", "primary", "codes", "is_healthy"),
+    [
+        ({"durability_opt_outs": ["role batch"]}, 0.4, "n1", ["durability_opt_out"], True),
+        ({"dcs_connected": False, "dcs_outage_ms": 1}, 0, "n1", ["proxy_reconnecting"], False),
+        ({"serving": False}, 0, "n1", ["proxy_unavailable"], False),
+        ({"serving": False}, 0.6, "n2", [], False),
+    ],
+)
+@simulated
+async def test_slow_proxy_is_judged_only_by_a_primary_that_has_lasted(
+    changes: Any, delay_s: float, primary: str, codes: list[str], is_healthy: bool
+) -> None:
+    async def answer(*_: object) -> object:
+        await asyncio.sleep(delay_s)
+        return PROXY_STATUS | changes
+
+    cluster = add_proxy(ModelCluster())
+    cluster.hosts[cluster.url("p1")][1].routes["GET /status"] = answer
+    await asyncio.sleep(10)
+    cluster.later(0.1, cluster.promote, "n2")
+    status = await read_status(cluster.client)
+    assert (status.primary, [f.code for f in status.list_findings()], status.healthy) == (primary, codes, is_healthy)

@@ -1,5 +1,6 @@
 """The command's side of a switchover, and the parsing of the time of a scheduled one."""
 
+import asyncio
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone
@@ -11,7 +12,7 @@ from holdfast.cluster.switchover import dry_run_switchover, parse_time, schedule
 from holdfast.core.model.drain import AWAITED_PREFIX, DrainOptions, describe_conflict
 from holdfast.core.model.errors import ConfigurationError
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Reply, disconnect, refuse
+from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Reply, both, disconnect, refuse
 from tests.support.procedures.interruption import lasting, refused, simulated
 
 Change = Callable[[ModelCluster], object]
@@ -56,7 +57,9 @@ def test_invalid_or_past_time_is_rejected_with_hint(text: str) -> None:
 async def test_request_has_only_the_options_that_were_given(options: dict[str, Any]) -> None:
     cluster = ModelCluster()
     bodies: list[Body] = []
-    cluster.nodes["n1"].routes["POST /switchover"] = lambda node, body: (bodies.append(body), Reply("a\nb"))[1]
+    cluster.nodes["n1"].routes["POST /switchover"] = both(
+        lambda node, body: bodies.append(body), lambda node, body: Reply("a\nb")
+    )
     drain = DrainOptions(wait_timeout_s=5)
     assert await dry_run_switchover(cluster.client, "n3", **options) == ["a", "b"]
     await schedule_switchover(cluster.client, None, datetime.fromtimestamp(7, UTC), drain=drain, **options)
@@ -134,3 +137,14 @@ async def test_switchover_does_not_depend_on_the_list_of_sessions() -> None:
     cluster.routes["GET /sessions?switchover"] = disconnect
     await switch_over(cluster.client, None, progress=cluster.show)
     assert cluster.has_shown("n1", "connection reset")
+
+
+@simulated
+async def test_request_outlasts_the_longest_drain() -> None:
+    async def drain(node: ModelNode, body: Body) -> Reply:
+        await asyncio.sleep(STALL_S + 119)
+        return Reply("it took long")
+
+    cluster = ModelCluster()
+    cluster.routes["POST /switchover"] = drain
+    assert await dry_run_switchover(cluster.client, None) == ["it took long"]

@@ -52,7 +52,7 @@ class Hosts:
     async def run(self, program: str, *arguments: object) -> None:
         command = [self.lab.installation.get_program_path(program), *map(str, arguments)]
         ids: dict[str, Any] = {} if self.user is None else {"user": self.user.uid, "group": self.user.gid}
-        await asyncio.to_thread(subprocess.run, command, check=True, stdout=subprocess.DEVNULL, cwd="/", **ids)
+        await asyncio.to_thread(subprocess.check_call, command, stdout=subprocess.DEVNULL, cwd="/", **ids)
 
     def _prepare_host(self, node: str) -> str:
         """Write the agent's file, and return the server's settings."""
@@ -132,7 +132,7 @@ class Hosts:
         raise AssertionError
 
     async def assert_refused(self, command: str, node: str, fact: str, **sections: dict[str, Any]) -> None:
-        assert [fact in refusal for refusal in (await self.plan(command, node, **sections)).refusals] == [True]
+        assert [fact in refusal for refusal in (await self.plan(command, node, 0, **sections)).refusals] == [True]
 
     async def read(self, key: str) -> bytes:
         entry = await self.dcs.get(key)

@@ -82,6 +82,9 @@ class ModelHost:
         self.done: list[str] = []
         self.replay_lsn = END_LSN
         self.can_start = True
+        self.active_transactions = 0
+        self.observed: dict[str, Any] = {}
+        """The fields in which the agent's observation differs from a current one."""
         self.durations_s: dict[str, float] = {}
         self.hooks: dict[str, Callable[[], object]] = {}
         """By the name of a piece of work, something that happens once when it begins."""
@@ -177,7 +180,7 @@ class ModelHost:
         await self.work("checkpoint")
 
     async def count_active_transactions(self) -> int:
-        return 0
+        return self.active_transactions
 
     async def terminate_logical_walsenders(self) -> None:
         pass
@@ -285,7 +288,7 @@ class _Agent:
             for name, node in cluster.nodes.items()
         }
         is_primary = state.leader == self._node.member and self._node.is_running
-        return observation(
+        current = observation(
             self._node.member,
             cluster_state=state,
             cluster_state_revision=cluster.dcs.backend._state.entries[cluster.keys.cluster_state].revision,
@@ -293,6 +296,7 @@ class _Agent:
             peers=peers,
             server=primary(1, END_LSN) if is_primary else standby(1, self._host.replay_lsn),
         )
+        return replace(current, **self._host.observed)
 
     def serves_writes(self) -> bool:
         return self._cluster.is_serving_primary(self._node)

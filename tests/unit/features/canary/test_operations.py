@@ -21,7 +21,7 @@ from holdfast.features.canary.preflight import plan_config_change, plan_pending_
 from holdfast.features.canary.timeouts import CanaryTimeouts
 from holdfast.features.canary.types import Assessment, CanaryResult, Histograms, Period, TrialStatus
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, disconnect, refuse
+from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, both, disconnect, refuse
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
 
 OLD, NEW = {"work_mem": "1MB"}, {"work_mem": "8MB"}
@@ -288,8 +288,12 @@ async def test_change_of_the_configuration_during_the_canary_is_kept() -> None:
         (lambda c: c.hosts[c.url("p1")][1].routes.update({"GET /status": disconnect}), NEW, "no proxy reports"),
         (lambda c: c.nodes["n2"].config.update(pending_restart=("work_mem", "port")), NEW, "also apply port"),
         (lambda c: None, None, "nothing to test"),
-        (lambda c: (c.set_pending(), c.nodes["n3"].config.clear()), None, "n3 differs"),
-        (lambda c: (c.set_pending(), c.nodes["n1"].config.update(own_parameters=("work_mem",))), None, "the primary"),
+        (both(lambda c: c.set_pending(), lambda c: c.nodes["n3"].config.clear()), None, "n3 differs"),
+        (
+            both(lambda c: c.set_pending(), lambda c: c.nodes["n1"].config.update(own_parameters=("work_mem",))),
+            None,
+            "the primary",
+        ),
         (lambda c: c.set_pending("port"), None, "port could not be rolled back"),
     ],
 )

@@ -27,7 +27,7 @@ from holdfast.ha.region import find_promotion_blocker
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.system.file_status import path_exists
 from holdfast_lab.memory_dcs import DcsFault
-from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, disconnect, refuse
+from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, both, disconnect, refuse
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
 from tests.unit.ha.test_region import DR, relay
 
@@ -198,7 +198,7 @@ def set_proxies(home: ModelRegion, *addresses: str) -> None:
         (lambda h, s: h.nodes["n2"].report.update(version="9"), (2, 2), "n2: 9"),
         (lambda h, s: h.proxy_status.update(version="9"), (2, 2), "proxy p1: 9"),
         (lambda h, s: h.proxy_status.update(findings=[f.to_dict() for f in AgentToken().findings]), (2, 2), "relay"),
-        (lambda h, s: (h.hosts.pop(h.url("p1")), h.hosts.pop(h.url("n2"))), (2, 2), None),
+        (both(lambda h, s: h.hosts.pop(h.url("p1")), lambda h, s: h.hosts.pop(h.url("n2"))), (2, 2), None),
         (lambda h, s: set_proxies(h, "127.0.0.1:6432"), (2, 2), "loopback"),
         (lambda h, s: set_proxies(h), (2, 2), "no running proxy"),
         (lambda h, s: set_route(s, f"GET {HOST_FACTS_PATH}", describe_host(16)), (2, 2), "16 instead of 17"),
@@ -301,7 +301,9 @@ def abort_switchover(home: ModelRegion, standby: ModelRegion) -> None:
 
 
 def after_request(action: Change) -> Change:
-    return lambda home, standby: (home.ignored.add("switchover"), home.later(1, action, home, standby))
+    return both(
+        lambda home, standby: home.ignored.add("switchover"), lambda home, standby: home.later(1, action, home, standby)
+    )
 
 
 @pytest.mark.parametrize(
@@ -388,7 +390,7 @@ async def test_interrupted_promotion_is_completed(interruption: Interruption) ->
         (lose_primary, {}, False, "last primary of main does not respond"),
         (lose_primary, {"force": True}, True, "forced"),
         (keep_running, {}, True, "has not confirmed"),
-        (lambda h, s: (stop_primary(h, s), h.ignored.add("fence")), {}, False, "has not confirmed"),
+        (both(stop_primary, lambda h, s: h.ignored.add("fence")), {}, False, "has not confirmed"),
     ],
 )
 @simulated
@@ -503,3 +505,45 @@ async def test_removal_needs_force_unless_the_other_region_is_known_to_be_demote
     assert home.requests == standby.requests == []
     await selected.run(operations.remove_region, force=needs_force)
     assert [region.name for region in (home, standby) if region.state.region is None] == [remaining]
+
+
+@pytest.mark.parametrize(
+    ("name", "report", "expected"),
+    [
+        ("n1", {}, "relay, streaming"),
+        ("n2", {}, "standby, streaming"),
+        ("n1", EXHAUSTED, "standby, archive: exhausted"),
+        ("n2", {"status": ServerStatus.ABSENT, "streaming": False, "alarm": "no space"}, "no data, no space"),
+        ("n2", {"progress": "cloning", "streaming": False}, "cloning"),
+    ],
+)
+@simulated
+async def test_node_is_described_by_its_role_and_its_source_of_wal(name: str, report: Body, expected: str) -> None:
+    _, standby = create_regions()
+    standby.nodes[name].report = report
+    view, _, _ = await operations.read_regions(standby.client)
+    assert view.describe_node(name) == expected
+
+
+@simulated
+async def test_rejoin_counts_only_the_transactions_of_this_divergence(monkeypatch: pytest.MonkeyPatch) -> None:
+    def build_report(epoch: int, evidence_dir: str, **fields: Any) -> Mock:
+        transactions = [Mock(committed_at=evidence_dir)]
+        fields = {"read_error": None, "salvage": Mock(notes=())} | fields
+        return Mock(epoch=epoch, evidence_dir=evidence_dir, client_transactions=transactions, **fields)
+
+    reports = [
+        build_report(1, "earlier", read_error="old error"),
+        build_report(1, "analyzed", read_error="torn page", salvage=None),
+        build_report(3, "current", salvage=Mock(notes=("too large",))),
+    ]
+    monkeypatch.setattr(operations, "read_lost_reports", AsyncMock(return_value=(reports, [])))
+    monkeypatch.setattr(operations, "drop_duplicate_reports", list)
+    monkeypatch.setattr(operations, "find_failed_analyses", Mock(return_value=[]))
+    home, standby = create_regions()
+    standby.take_over()
+    home.demote(is_fenced=True)
+    await home.dcs.append_event(Event(0, "n1", "wal.analyzed", 1, None, {"evidence": "analyzed"}))
+    result = await home.run(operations.rejoin_region)
+    assert (result.fields, "from analyzed to current" in result.message) == ({"lost_transactions": 2}, True)
+    assert [warning.rpartition(": ")[2] for warning in result.warnings] == ["torn page", "too large"]

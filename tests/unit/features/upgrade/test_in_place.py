@@ -18,6 +18,7 @@ from holdfast.features.upgrade.in_place.types import UpgradeOperation, UpgradeRe
 from holdfast.features.upgrade.local.types import Stage, UpgradeCheck
 from holdfast.features.upgrade.timeouts import InPlaceUpgradeTimeouts
 from holdfast.features.upgrade.types import Refusal
+from holdfast.ha.observation import ClusterStateProblem
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.features.upgrade.in_place import CONVERTED, InPlaceCluster, replace_local_access
 from tests.support.procedures.cluster import END_LSN
@@ -31,7 +32,8 @@ REPORT = ClientBackend(7, "app", "app", "report", "active", "1", 60_000)
 @pytest.fixture(autouse=True)
 def _use_models(monkeypatch: pytest.MonkeyPatch) -> None:
     replace_local_access(monkeypatch)
-    monkeypatch.setattr(InPlaceUpgradeTimeouts, "settle_s", 20)
+    for name, value in {"settle_s": 20, "min_conversion_s": 20, "estimate_factor": 2}.items():
+        monkeypatch.setattr(InPlaceUpgradeTimeouts, name, value)
 
 
 def fail(error: Exception) -> Callable[[], None]:
@@ -188,12 +190,13 @@ def lag_behind(cluster: InPlaceCluster) -> None:
 @pytest.mark.parametrize(
     ("change", "duration_s", "fact"),
     [
-        (lambda c: c.models["n1"].durations_s.update(convert=1000), 120, "120 s (pg_upgrade"),
+        (lambda c: c.models["n1"].durations_s.update(convert=1000), 20, "20 s (pg_upgrade"),
         (lag_behind, 10, "has not replayed"),
         (lambda c: c.models["n2"].backends.append(REPORT), 5, "report"),
         (lambda c: c.models["n1"].hooks.update(hold=lambda: c.models["n2"].backends.append(REPORT)), 8, "report"),
         (lambda c: c.on_line("step 2", lambda: c.nodes["n2"].report.update(streaming=False)), 5, "not caught up"),
         (lambda c: c.models["n1"].hooks.update(hold=lambda: c.nodes["n2"].report.update(alarm="full")), 0, "full"),
+        (lambda c: c.models["n2"].observed.update(persisted_version=(1, 0)), 11, "changed"),
         (lambda c: c.on_line("step 2", lambda: c.promote("n2")), 0, "not prepared"),
     ],
 )
@@ -207,11 +210,11 @@ async def test_upgrade_that_cannot_proceed_is_undone_in_time(change: Change, dur
 
 
 @simulated
-async def test_slow_conversion_has_ten_times_its_estimate_and_outlasts_the_command() -> None:
+async def test_slow_conversion_has_a_multiple_of_its_estimate_and_outlasts_the_command() -> None:
     cluster = InPlaceCluster(1)
     host = cluster.models["n1"]
     host.check_result = UpgradeCheck((), (), 8, 0)
-    host.durations_s["convert"] = 129
+    host.durations_s["convert"] = 25
     command = asyncio.create_task(cluster.upgrade())
     await asyncio.sleep(3.5)
     command.cancel()
@@ -398,3 +401,71 @@ async def test_starting_agent_settles_what_needs_no_cluster_state(stage: Stage, 
         host.done.clear()
     await service.recover_directory(settings)
     assert (host.done, host.stage) == (["discard_trial", *work], after)
+
+
+@simulated
+async def test_primary_that_has_not_stopped_serves_again_without_a_restart() -> None:
+    cluster = InPlaceCluster()
+    cluster.models["n1"].can_start = False
+    cluster.models["n1"].hooks["hold"] = lambda: cluster.models["n2"].hooks.update(drain=fail(PostgresError("down")))
+    with refused("PostgreSQL 15 is serving"):
+        await cluster.upgrade()
+    cluster.assert_serves(15)
+
+
+@simulated
+async def test_standby_waits_for_its_ha_loop_and_the_primary_for_its_transactions() -> None:
+    cluster = InPlaceCluster()
+    cluster.models["n2"].observed["persisted_version"] = (1, 0)
+    cluster.later(5, cluster.models["n2"].observed.clear)
+    cluster.models["n1"].active_transactions = 1
+    with lasting(6.9, 1):
+        await cluster.upgrade()
+
+
+@simulated
+async def test_node_without_a_valid_state_keeps_both_versions_and_refuses_requests() -> None:
+    cluster = InPlaceCluster(3)
+    host = cluster.models["n2"]
+    cluster.models["n3"].durations_s["build"] = 1
+    cluster.later(0.9, host.observed.update, {"state_problem": ClusterStateProblem.FOREIGN})
+    command = asyncio.create_task(cluster.upgrade())
+    await asyncio.sleep(3)
+    assert (host.stage, host.service.describe_progress()) == (Stage.READY, None)
+    with refused("no valid cluster state"):
+        await host.service.execute(UpgradeRequest(UpgradeOperation.DISCARD))
+    host.observed.clear()
+    cluster.wake()
+    await command
+    cluster.assert_serves(18)
+
+
+@simulated
+async def test_work_that_outlasts_twice_its_limit_no_longer_counts_as_progress() -> None:
+    cluster = InPlaceCluster(1)
+    host = cluster.models["n1"]
+    host.durations_s["activate"] = 1000
+    command = asyncio.create_task(cluster.upgrade())
+    await asyncio.sleep(1)
+    command.cancel()
+    await asyncio.sleep(39)
+    assert str(host.service.describe_progress()).endswith("(39 s)")
+    await asyncio.sleep(0.5)
+    assert host.service.describe_progress() is None
+
+
+@simulated
+async def test_primary_that_loses_the_state_makes_its_old_directory_readable_for_a_rebuild() -> None:
+    cluster = InPlaceCluster()
+    host = cluster.models["n1"]
+    cluster.later(0.4, host.observed.update, {"state_problem": ClusterStateProblem.FOREIGN})
+    command = asyncio.create_task(cluster.upgrade())
+    for _ in range(2):
+        await asyncio.sleep(0.45)
+        cluster.wake()
+    await asyncio.sleep(1)
+    assert (host.stage, host.done.count("suspend")) == (Stage.READY, 1)
+    host.observed.clear()
+    cluster.wake()
+    with refused("PostgreSQL 15 is serving", "not valid"):
+        await command

@@ -21,6 +21,7 @@ from holdfast.features.upgrade.local.checks import check_programs
 from holdfast.ha.actions import PersistPromisedEpoch, PersistStateVersion, StartPostgres
 from holdfast.ha.election import CoordinationTrigger, detect_trigger
 from holdfast.ha.health_checks import HealthCondition
+from holdfast.ha.observation import ClusterStateProblem
 from holdfast.ha.state_table import decide
 from holdfast.postgres.installation import Installation
 from tests.support.ha.builders import N1, N2, N3, NOW_MS, at, make_health, make_state, observation, peer, report
@@ -109,6 +110,8 @@ def test_voters_let_a_conversion_expire_before_they_fail_over() -> None:
 def test_primary_gives_up_only_for_a_lost_standby(silent_ms: int, reason: str | None) -> None:
     o = observation(N1, cluster_state=STARTED, peers={"n2": peer(N2), "n3": peer(N3, NOW_MS - silent_ms)})
     assert find_interruption(o, STARTED.version) == reason
+    assert find_interruption(replace(o, member=N2, node="n2"), STARTED.version) is None
+    assert "not valid" in str(find_interruption(replace(o, state_problem=ClusterStateProblem.FOREIGN), STARTED.version))
 
 
 @pytest.mark.parametrize("words", ["--dry-run cutover", "--in-place", "--to 18", "--in-place --to 18 --bin-dir /x"])

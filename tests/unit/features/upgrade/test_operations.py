@@ -25,7 +25,7 @@ from holdfast.features.upgrade.types import Refusal
 from holdfast.postgres.installation import Installation
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.features.upgrade.model import FEED, OWN_SLOT, SERVER, SETTINGS, ModelServer, ModelUpgrade
-from tests.support.procedures.cluster import Reply
+from tests.support.procedures.cluster import Reply, both
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
 
 Change = Callable[[ModelUpgrade], object]
@@ -165,7 +165,7 @@ async def test_preflight_names_the_one_problem_and_changes_nothing(change: Chang
     ("change", "notice"),
     [
         (lambda p: set_free_space(p, 1200), None),
-        (lambda p: (set_free_space(p, 0), change_server(p, tablespaces=(str(p.host.work_dir),))), None),
+        (both(lambda p: set_free_space(p, 0), lambda p: change_server(p, tablespaces=(str(p.host.work_dir),))), None),
         (lambda p: change_database(p, materialized_views=("totals",)), None),
         (lambda p: p.source.nodes["n2"].config.update(pending_restart=("work_mem",)), None),
         (lambda p: p.proxy.update(problem="cannot reach etcd"), None),
@@ -243,7 +243,7 @@ async def test_target_gets_the_settings_of_the_source(major: int, origins: dict[
         (3, lambda p: p.old.refusals.append(ORDERS), "orders"),
         (5, lambda p: p.target.dcs.store(p.target.keys.proxy_address("p1"), None), "next has no proxy"),
         (7, lambda p: setattr(p.new, "differing_scans", 3), "differ"),
-        (7, lambda p: (p.old.slots.clear(), setattr(p.new, "lag_s", 3)), "lost the slot"),
+        (7, both(lambda p: p.old.slots.clear(), lambda p: setattr(p.new, "lag_s", 3)), "lost the slot"),
     ],
 )
 @simulated
@@ -277,7 +277,7 @@ async def test_start_restarts_the_first_agent_and_waits_for_standbys_and_slots(t
     pair = ModelUpgrade(tmp_path, is_started=False)
     first, second = pair.target.nodes.values()
     first.report = {"cluster_id": None, "alarm": "unknown data", "replicas": ()}
-    first.routes["POST /restart-agent"] = lambda node, body: (node.report.clear(), Reply())[1]
+    first.routes["POST /restart-agent"] = both(lambda node, body: node.report.clear(), lambda node, body: Reply())
     second.report = {"streaming": False, "progress": "cloning"}
     pair.target.later(3, second.report.clear)
     pair.new.slots = [replace(OWN_SLOT, not_ready_on={"n2": "it is down"})]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.lsn import Lsn
@@ -36,7 +37,7 @@ class Import(ModelCluster):
         self.done: list[str] = []
         self.progress = CAUGHT_UP
         self.refusals: list[Refusal] = []
-        self.errors: dict[str, list[Exception]] = {}
+        self.errors: dict[str, list[HoldfastError]] = {}
         """By the name of a method, the errors of its next calls."""
 
     def _do(self, name: str, *required: str) -> None:
@@ -208,7 +209,7 @@ async def test_refusals_are_listed_together_and_change_nothing() -> None:
 async def test_step_is_repeated_while_the_source_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ImportTimeouts, "retries", 2)
     cluster = Import()
-    cluster.errors["subscribe"] = 5 * [NoResponseError("the source is away")]
+    cluster.errors["subscribe"] = [AgentUnavailableError("it is away"), *4 * [NoResponseError("it is away")]]
     with lasting(6), refused("away"):
         await cluster.run_start()
     assert await operations.read_status(cluster.client) == ImportStatus()
@@ -220,7 +221,7 @@ async def test_step_is_repeated_while_the_source_is_away(monkeypatch: pytest.Mon
 @simulated
 async def test_failed_cutover_opens_the_source_or_says_that_it_could_not() -> None:
     cluster = await start()
-    cluster.errors["compare_rows"] = 2 * [HoldfastError("rows differ")]
+    cluster.errors["compare_rows"] = [HoldfastError("rows differ")] * 2
     with refused("rows differ"):
         await cluster.run_cutover()
     assert (cluster.is_source_closed, await cluster.describe()) == (False, [("waiting", "holdfast adopt cutover")])
