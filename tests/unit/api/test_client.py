@@ -1,18 +1,22 @@
 """The client's view of a modelled cluster, and the requests that any agent can answer."""
 
 import asyncio
+import socket
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from holdfast.api import client, requests
 from holdfast.api.agent_client import AgentReply, AgentTimeoutError, AgentUnavailableError
 from holdfast.api.events import read_events
-from holdfast.api.requests import record_audit_event, send_request
+from holdfast.api.requests import build_requester_headers, record_audit_event, send_request
 from holdfast.core.model.cluster_state import NodeState, Quorum
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import NodeReport, ReplicaReport
+from holdfast.core.model.requester import ORIGIN_HEADER, USER_HEADER
 from holdfast.core.model.server_view import ServerStatus
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Route, both, disconnect, refuse
@@ -201,7 +205,7 @@ async def test_unusable_response_raises_the_documented_error(
     for route in ("POST /x", "GET /x", "GET /outcome", "GET /lost"):
         cluster.routes[route] = lambda *_: (status, body)
     agent = cluster.client.agent_client("n1")
-    requests: dict[str, Callable[[], Any]] = {
+    calls: dict[str, Callable[[], Any]] = {
         "submit": lambda: agent.submit("/x", {}),
         "get": lambda: agent.get("/x", NodeReport.from_json),
         "call": lambda: agent.call("GET", "/x", NodeReport.from_json, PostgresError, 0),
@@ -209,6 +213,61 @@ async def test_unusable_response_raises_the_documented_error(
         "lost": agent.fetch_lost_reports,
     }
     try:
-        assert await requests[method]() == expected
+        assert await calls[method]() == expected
     except HoldfastError as error:
         assert type(error) is expected  # noqa: PT017
+
+
+@pytest.mark.parametrize(
+    ("sudo_user", "login_uid", "users", "expected"),
+    [
+        ("alice", "7", {0: "root", 7: "bob"}, "alice as root"),
+        ("", "7", {0: "root", 7: "bob"}, "bob as root"),
+        ("", "0", {0: "root"}, "root"),
+        ("", "7", {}, "uid 0"),
+        ("", "", {0: "root"}, "root"),
+        ("", FileNotFoundError(), {0: "r\u00f6t"}, "r?t"),
+    ],
+)
+def test_operator_is_named_by_the_login_behind_sudo(
+    monkeypatch: pytest.MonkeyPatch, sudo_user: str, login_uid: object, users: dict[int, str], expected: str
+) -> None:
+    environment = {"SUDO_USER": sudo_user, "SSH_CONNECTION": "10.0.0.7 50000 10.0.0.1 22"}
+    monkeypatch.setattr(requests, "os", Mock(geteuid=lambda: 0, environ=environment))
+    monkeypatch.setattr(requests, "pwd", Mock(getpwuid=lambda uid: Mock(pw_name=users[uid])))
+    monkeypatch.setattr(requests, "Path", lambda name: Mock(read_text=Mock(side_effect=[login_uid])))
+    assert build_requester_headers() == {
+        USER_HEADER: f"{expected} on {socket.gethostname()}",
+        ORIGIN_HEADER: "10.0.0.7",
+    }
+
+
+@pytest.mark.parametrize(("connected", "duration_s"), [([False, None], 2), ([False, True], 32), ([None, None], 32)])
+@simulated
+async def test_slow_etcd_is_given_up_early_only_if_the_agents_have_lost_it_too(
+    monkeypatch: pytest.MonkeyPatch, connected: list[bool | None], duration_s: int
+) -> None:
+    cluster = ModelCluster(size=2)
+    for node, is_connected in zip(cluster.nodes.values(), connected, strict=True):
+        node.is_agent_up = is_connected is not None
+        node.report["dcs_connected"] = is_connected
+    monkeypatch.setattr(cluster.client, "http", Mock())
+    monkeypatch.setattr(client, "AgentClient", lambda session, url: cluster.client.client_for(url))
+    with lasting(duration_s, 0.1), refused(error=DcsUnavailableError):
+        async with cluster.client.limit_dcs_wait():
+            await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("has_state", [True, False])
+@simulated
+async def test_known_node_that_the_cluster_state_lacks_is_no_member(has_state: bool) -> None:
+    cluster = ModelCluster()
+    cluster.client._known = cluster.client.topology
+    cluster.change_state(voters=("n1", "n2"))
+    if not has_state:
+        cluster.lose_state()
+    await cluster.client.discover()
+    assert cluster.client.nodes == ("n1", "n2", "n3")[: 3 - has_state]
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+    await cluster.client.discover()
+    assert len(cluster.client.topology.addresses) == 3

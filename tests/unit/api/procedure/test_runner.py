@@ -108,6 +108,14 @@ async def test_abort_is_refused_once_an_irreversible_step_has_begun(operator: Op
     assert (await operator.status())[0].endswith(". Run `go on` to continue")
 
 
+async def test_only_the_undone_steps_run_again(operator: Operator) -> None:
+    async with operator.open() as procedure:
+        await procedure.run(operator.steps)
+        await procedure.undo(operator.steps[1:2])
+    await operator.run()
+    assert operator.calls == ["a", "b", "c", "-b", "b"]
+
+
 async def test_check_of_a_step_overrides_the_record(operator: Operator) -> None:
     await operator.run_until_failure("b")
 
@@ -140,6 +148,7 @@ async def test_failed_preflight_leaves_no_record(operator: Operator) -> None:
 
 async def test_data_and_next_command_outlive_the_command(operator: Operator) -> None:
     async with operator.open() as procedure:
+        assert procedure.is_new
         await procedure.save(table="t")
         assert "is running" in (await operator.status())[0]
         await procedure.wait_for_operator("ready", "contract")
@@ -248,6 +257,7 @@ async def test_interrupted_procedure_is_completed_or_undone(interruption: Interr
     cluster = Effects()
     await interruption.run(cluster.run())
     statuses = await list_procedures(cluster.client)
+    assert all(status.state != "waiting" for status in statuses)
     if is_aborted and statuses and statuses[0].abort_command:
         await cluster.abort()
         assert cluster.applied == []
