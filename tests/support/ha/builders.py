@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import (
     BARRIER_NAME,
@@ -19,11 +20,34 @@ from holdfast.core.model.node_report import HealthState, HealthStatus, NodeRepor
 from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.ha.observation import Observation, PeerState
 
-N1, N2, N3 = (Member(f"n{i}", f"0000000{i}") for i in (1, 2, 3))
+N1, N2, N3, N4, N5 = (Member(f"n{i}", f"0000000{i}") for i in range(1, 6))
 TIMEOUTS = Timeouts()
 NOW_MS = 1_000_000
 BOTH = Quorum(frozenset({N2, N3}), 1)
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
+FRESH_MS = 2 * TIMEOUTS.heartbeat_interval_ms + TIMEOUTS.peer_timeout_ms
+"""Age up to which a report counts."""
+STOPPED = ServerView(ServerStatus.STOPPED)
+PAUSED = Policy(paused=True)
+DEGRADING = Policy(durability=Durability.DEGRADING)
+ASYNCHRONOUS = Policy(durability=Durability.ASYNCHRONOUS)
+
+
+def any_of(num_sync: int, *members: Member) -> Quorum:
+    return Quorum(frozenset(members), num_sync)
+
+
+def with_zones(zones: str, policy: Policy = DEFAULT_POLICY) -> Policy:
+    """Give n1, n2 and so on the zones that the letters name. A space stands for none."""
+    return policy.with_changes({"nodes": {f"n{i}": {"zone": zone.strip()} for i, zone in enumerate(zones, 1)}})
+
+
+def unpromotable(*nodes: str, policy: Policy = DEFAULT_POLICY) -> Policy:
+    return policy.with_changes({"nodes": {node: {"promotable": False} for node in nodes}})
+
+
+def recloned(member: Member) -> Member:
+    return replace(member, incarnation="0000000f")
 
 
 def make_state(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate: Member | None = None) -> ClusterState:
@@ -31,6 +55,12 @@ def make_state(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate
     committed = LeaderConfiguration(N1, 1, BOTH)
     region = Region(0, 1, "other", "other-id", ()) if phase is EpochPhase.STANDBY else None
     return ClusterState("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed, region=region)
+
+
+def make_larger_state(size: int, num_sync: int) -> ClusterState:
+    """Return a cluster of ``size`` nodes in which N1 serves, and all others are in the quorum."""
+    members = (N1, N2, N3, N4, N5)[:size]
+    return replace(make_state(), voters=tuple(m.node for m in members)).with_quorum(any_of(num_sync, *members[1:]))
 
 
 def make_initial_state() -> ClusterState:
@@ -97,6 +127,11 @@ def report(member: Member, **changes: object) -> NodeReport:
 
 def peer(member: Member, answered_ms: int = NOW_MS, **changes: object) -> PeerState:
     return PeerState(report(member, **changes), responded_ms=answered_ms, polled_ms=answered_ms)
+
+
+def polled(member: Member, answered_ms: int = NOW_MS, **changes: object) -> PeerState:
+    """Return a peer that has also answered the latest poll."""
+    return replace(peer(member, answered_ms, **changes), last_poll_succeeded=True)
 
 
 def make_health(kind: HealthState, about: Member = N1, epoch: int = 1) -> HealthStatus:

@@ -7,7 +7,8 @@ from holdfast.core.model.cluster_state import ElectionParticipant, LeaderConfigu
 from holdfast.core.model.lsn import Lsn, TimelineSwitch
 from holdfast.ha.candidate_selection import ChoiceReason, SelectionCriteria, choose_candidate
 from holdfast.ha.durability import WalLossLimit
-from tests.support.ha.builders import BOTH, N1, N2, N3, participant
+from tests.support.ha.builders import BOTH, N1, N2, N3, any_of, participant
+from tests.support.ha.tables import cases
 
 COMMITTED = LeaderConfiguration(N1, 1, BOTH)
 NO_SYNC = replace(COMMITTED, quorum=Quorum(BOTH.members, 0))
@@ -176,3 +177,41 @@ def test_no_commit_or_slot_is_given_up_to_avoid_an_unfit_node() -> None:
     criteria = replace(criteria, policy=ASYNC, loss_limit=WalLossLimit(1, Lsn(110), 50))
     participants = [participant(N2, 2, 1, 100), participant(N3, 2, 1, 101)]
     assert select(NO_SYNC, participants, criteria) == (N3, ChoiceReason.WITHIN_LAG)
+
+
+def joined(member: Member, lsn: int, *, is_verified: bool = True) -> ElectionParticipant:
+    return replace(participant(member, 2, 1, lsn), is_wal_verified=is_verified)
+
+
+@cases(
+    "participants, candidate",
+    {
+        "unverified standby": ([joined(N2, 100), joined(N3, 90, is_verified=False)], None),
+        "unverified primary": ([joined(N1, 100, is_verified=False), joined(N2, 100)], None),
+        "beside a verified primary": ([joined(N1, 100), joined(N2, 100, is_verified=False)], N2),
+        "all have joined": ([joined(m, 100, is_verified=False) for m in (N1, N2, N3)], N3),
+        "standby has what the primary lost": ([joined(N1, 90, is_verified=False), joined(N2, 100), joined(N3, 90)], N2),
+        "primary has more": ([joined(N1, 110), joined(N2, 100, is_verified=False), joined(N3, 90)], N1),
+    },
+)
+def test_unverified_participant_counts_only_if_all_have_joined(
+    participants: list[ElectionParticipant], candidate: Member | None
+) -> None:
+    choice = choose_candidate(COMMITTED, participants, SelectionCriteria(allow_former_leader=True))
+    assert (choice and choice.candidate) == candidate
+
+
+@cases(
+    "committed, fit_lsn, candidate",
+    {
+        "same WAL": (NO_SYNC, 100, N2),
+        "commits would be lost": (NO_SYNC, 99, N3),
+        "the rest was not acknowledged": (replace(COMMITTED, quorum=any_of(2, N2, N3)), 99, N2),
+    },
+)
+def test_unfit_node_is_passed_over_unless_that_loses_commits(
+    committed: LeaderConfiguration, fit_lsn: int, candidate: Member
+) -> None:
+    criteria = SelectionCriteria(policy=ASYNC, loss_limit=WalLossLimit(1, Lsn(100), 50), unfit_nodes=frozenset({"n3"}))
+    choice = choose_candidate(committed, [joined(N2, fit_lsn), joined(N3, 100)], criteria)
+    assert (choice and choice.candidate) == candidate

@@ -12,6 +12,7 @@ from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.causes import group_findings
 from holdfast.ha.components import ProxyFacts, describe_components, list_components
 from holdfast.ha.health_checks import describe_unreachable_peers
+from tests.support.ha.tables import cases
 
 SILENT = "It does not respond."
 
@@ -248,3 +249,37 @@ def test_wrong_password_files_of_the_primary_and_of_a_standby_are_two_alarms() -
 def test_unusable_certificate_does_not_explain_the_tls_errors_of_the_virtual_address_service() -> None:
     service = Component(ComponentKind.VIP, "n1", "n1", "[SSL: CERTIFICATE_VERIFY_FAILED]")
     assert len(group([agent("n1", failure(RehearsalKind.START, "", "tls.cert_file cannot be used")), service])) == 2
+
+
+def test_server_that_cannot_verify_its_own_certificate_explains_the_errors_of_its_clients() -> None:
+    invalid = failure(RehearsalKind.START, "", "tls.cert_file is not valid")
+    rejected = failure(RehearsalKind.SERVER, "n1", "[SSL: CERTIFICATE_VERIFY_FAILED]")
+    assert summarize(group([agent("n1", invalid), agent("n2", rejected)])) == [("rehearsal_failed", "n1", 1)]
+
+
+@cases(
+    "first, second",
+    {
+        "timeouts": ("timed out", "no response within 5 s"),
+        "addresses": ('connection to "a" at 10.0.0.1:5432 refused', 'connection to "b" at 10.0.0.7:5432 refused'),
+    },
+)
+def test_errors_that_differ_only_in_their_wording_have_one_cause(first: str, second: str) -> None:
+    reporters = [
+        agent(name, failure(RehearsalKind.SERVER, "n1", error)) for name, error in (("n2", first), ("n3", second))
+    ]
+    assert summarize(group([agent("n1"), *reporters])) == [("rehearsal_failed", "n1", 1)]
+
+
+def test_only_missing_replication_follows_from_the_upstream() -> None:
+    failing = Finding("server_failing", Severity.ALARM, "", subject="n2")
+    components = [agent("n1"), agent("n2", failure(RehearsalKind.SERVER, "n1"))]
+    assert len(group_findings([*describe_components(components), failing], components, (), upstream="n1")) == 2
+    assert len(group_findings([*describe_components(DOWN), failing], DOWN, ["n1"], "n1")) == 2
+
+
+def test_consequence_keeps_its_evidence_unless_that_is_only_a_missing_response() -> None:
+    details = {"disk_full": "", "not_streaming": "Since 10:00.", "server_failing": ""}
+    (cause,) = group([], *(Finding(code, Severity.ALARM, "x", text, subject="n1") for code, text in details.items()))
+    assert cause.consequences == ("n1: x (Since 10:00) [not_streaming]", "n1: x [server_failing]")
+    assert SILENT.rstrip(".") not in str(group(DOWN, lost=["n1"])[0].consequences)

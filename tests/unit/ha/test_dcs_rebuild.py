@@ -1,20 +1,23 @@
 """Rebuilding the cluster state from the agents' reports."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from holdfast.core.config.policy import Policy
-from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Membership, Region
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Membership, Region
+from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.actions import PersistStateVersion, RaiseAlarm
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
-from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
+from holdfast.ha.dcs_rebuild import PolicyCopy, RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild, select_region
 from holdfast.ha.observation import ClusterStateProblem
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import decide
-from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, report
+from tests.support.ha.builders import BOTH, N1, N2, N3, PAUSED, any_of, at, make_state, observation, participant, report
+from tests.support.ha.tables import cases
 
 ALARM = "there is no cluster state although this node has promised an epoch"
 
@@ -98,7 +101,7 @@ def test_unreachable_agent_blocks_rebuild_unless_ignored() -> None:
 
 def test_incomplete_or_inconsistent_reports_are_refused() -> None:
     assert "its end of WAL is not known yet" in expect_refusal({**ALL, "n2": node(N2, position=None)})
-    assert "wait until it completes" in expect_refusal({**ALL, "n2": node(N2, progress="copying 40%")})
+    assert "copying 40%" in expect_refusal({**ALL, "n2": node(N2, progress="copying 40%")})
     assert "disagree on the cluster_id" in expect_refusal({**ALL, "n2": node(N2, cluster_id="another")})
     assert "there is no such node" in expect_refusal(ALL, None, "n9")
     empty = replace(node(N1, position=None), member=None)
@@ -107,7 +110,7 @@ def test_incomplete_or_inconsistent_reports_are_refused() -> None:
 
 def test_valid_state_is_kept_and_outdated_state_is_replaced() -> None:
     no_alarms = {name: replace(r, alarm=None) for name, r in ALL.items() if r is not None}
-    assert "is valid: nothing to do" in expect_refusal({**no_alarms}, make_state(4, EpochPhase.ELECTING))
+    assert "epoch 4 is valid" in expect_refusal({**no_alarms}, make_state(4, EpochPhase.ELECTING))
     old = expect_plan(ALL, make_state(2, EpochPhase.ELECTING))
     assert old.cluster_state.epoch == 5
     assert old.reasons[0] == "the cluster state in etcd has epoch 2"
@@ -152,16 +155,6 @@ def test_report_of_later_epoch_does_not_lower_the_region_term() -> None:
     assert expect_plan(remembering(((8, 0), PRIMARY_REGION), ((4, 2), demoted))).cluster_state.region == demoted
 
 
-def test_node_that_missed_the_rejoin_does_not_become_the_relay() -> None:
-    membership = Membership((6, 4), ("n1", "n2", "n3"), (), replace(PRIMARY_REGION, term=3))
-    reports: dict[str, NodeReport | None] = {
-        m.node: node(m, position=at(timeline, 500 + (m == N2)), membership=membership)
-        for m, timeline in ((N1, 6), (N2, 3), (N3, 3))
-    }
-    new = expect_plan(reports).cluster_state
-    assert (new.relay, new.committed.epoch, new.epoch) == ("n2", 3, 8)
-
-
 def test_removed_region_is_not_paired_again() -> None:
     assert expect_plan(remembering(((4, 1), PRIMARY_REGION), ((4, 2), None))).cluster_state.region is None
 
@@ -188,3 +181,87 @@ def test_node_that_remembers_no_other_serves_alone_only_if_the_declared_ones_res
     assert "commits are lost" in accepted.risks[0]
     waiting = {name: replace(alone, node=name, member=None) for name in ("n2", "n3")}
     assert expect_plan({**reports, **waiting}).cluster_state.has_sole_copy
+
+
+@cases(
+    "changes, is_newer",
+    {
+        "lost change": ({}, True),
+        "same policy": ({"policy": DEFAULT_POLICY.to_json().decode()}, False),
+        "unreadable": ({"policy": "{"}, True),
+        "same revision": ({"revision": 7}, False),
+        "other epoch": ({"epoch": 2}, False),
+        "other cluster": ({"cluster_id": "other"}, False),
+    },
+)
+def test_copy_of_the_policy_reveals_a_change_that_etcd_has_lost(changes: dict[str, Any], is_newer: bool) -> None:
+    copy = replace(PolicyCopy(1, 8, PAUSED.to_json().decode(), "id"), **changes)
+    assert copy.supersedes(make_state(), 7, DEFAULT_POLICY) is is_newer
+
+
+@pytest.mark.parametrize(
+    ("remembered", "epoch", "forced_epoch"),
+    [(None, 5, 0), (Membership((130, 9), ("n1", "n2", "n3"), ("w1",), None, 120), 131, 120)],
+)
+def test_rebuilt_state_names_the_newest_node_as_an_asynchronous_primary(
+    remembered: Membership | None, epoch: int, forced_epoch: int
+) -> None:
+    empty = replace(node(N3, position=None), member=None)
+    result = expect_plan({**ALL, "n1": replace(LEADING, membership=remembered), "n3": empty})
+    assert result.cluster_state == replace(
+        make_state(epoch, EpochPhase.ELECTING),
+        voters=("n1", "n2", "n3", "w1"),
+        witnesses=("w1",),
+        committed=LeaderConfiguration(N1, epoch - 1, any_of(0, N2)),
+        forced_epoch=forced_epoch,
+    )
+    assert all(fact in result.reasons[1] for fact in ("n1", "a primary", f"{Lsn(500)} of timeline 4"))
+
+
+def test_single_node_that_remembers_nothing_does_not_serve_alone() -> None:
+    result = plan_rebuild(RebuildInput("main", ("n1",), (), {"n1": LEADING}))
+    assert isinstance(result, RebuildPlan)
+    assert not result.cluster_state.may_serve_alone
+
+
+def test_members_that_an_agent_of_another_cluster_remembers_are_ignored() -> None:
+    foreign = replace(node(N3, cluster_id="other", membership=Membership((9, 0), ("n3", "n4"), ())), member=None)
+    assert expect_plan({**ALL, "n3": foreign}).cluster_state.data_nodes == ("n1", "n2", "n3")
+
+
+@cases(
+    "term, own, other, status, leader",
+    {
+        "has followed a lower timeline": (3, 6, 3, ServerStatus.STANDBY, N2),
+        "the others do not run": (3, 6, 3, ServerStatus.STOPPED, N1),
+        "both of this region": (3, 6, 4, ServerStatus.STANDBY, N1),
+        "both of the other region": (3, 5, 3, ServerStatus.STANDBY, N1),
+        "primary region": (2, 6, 3, ServerStatus.STANDBY, N1),
+    },
+)
+def test_highest_timeline_wins_unless_the_region_has_left_it(
+    term: int, own: int, other: int, status: ServerStatus, leader: Member
+) -> None:
+    membership = Membership((7, 4), ("n1", "n2"), (), replace(PRIMARY_REGION, term=term))
+    reports = {
+        "n1": node(N1, position=at(own, 501), membership=membership),
+        "n2": node(N2, position=at(other, 501), status=status),
+    }
+    new = expect_plan({**reports}).cluster_state
+    assert (new.committed.leader, new.epoch) == (leader, 8)
+
+
+@pytest.mark.parametrize(
+    ("term", "is_fenced", "fact", "risks"),
+    [(2, False, "is promoted;", 2), (3, False, "relay", 0), (3, True, "fenced", 0)],
+)
+def test_plan_states_the_role_of_the_region(term: int, is_fenced: bool, fact: str, risks: int) -> None:
+    result = expect_plan(remembering(((4, 1), replace(PRIMARY_REGION, term=term, is_fenced=is_fenced))), None, "n1")
+    assert (fact in result.reasons[-1], len(result.risks)) == (True, risks)
+
+
+def test_newest_version_of_a_term_describes_the_region() -> None:
+    fenced = replace(PRIMARY_REGION, term=3, is_fenced=True)
+    assert select_region([Membership((4, n), (), (), replace(fenced, is_fenced=n == 1)) for n in (1, 2)]) == replace(
+        fenced, is_fenced=False
+    )

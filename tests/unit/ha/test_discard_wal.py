@@ -1,6 +1,7 @@
 """Discarding divergent WAL for a candidate, allowed only if enough other election participants remain."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -9,19 +10,25 @@ from hypothesis import strategies as st
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.cluster_state import ElectionParticipant, EpochPhase, LeaderConfiguration, Member, Quorum
 from holdfast.core.model.lsn import Lsn, TimelineSwitch
+from holdfast.core.model.node_report import ReplicaReport
 from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.ha import actions as a
-from holdfast.ha.discard_wal import are_others_sufficient, should_discard_wal
+from holdfast.ha.discard_wal import are_others_sufficient, is_removal_blocked, may_replace_data, should_discard_wal
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import GoalState, decide, get_goal_state, get_observed_state
 from tests.support.ha.builders import (
+    BOTH,
+    DEGRADING,
+    FRESH_MS,
     N1,
     N2,
     N3,
     NOW_MS,
     TIMEOUTS,
+    any_of,
     at,
+    make_larger_state,
     make_state,
     observation,
     participant,
@@ -29,6 +36,7 @@ from tests.support.ha.builders import (
     standby,
     streaming,
 )
+from tests.support.ha.tables import cases
 
 THIRD = make_state(3, EpochPhase.PROMOTING, N1)
 REINITIALIZED = Member("n1", "ffffffff")
@@ -211,3 +219,34 @@ def test_stopped_stuck_standby_restarts_during_promotion() -> None:
     """It may be the only node that can confirm the barrier, so waiting for the promotion would deadlock."""
     decision = decide(waiting(stopped_end_of_wal=at(1, 120), needs_restart=True))
     assert (decision.rule.id, decision.actions) == ("follow.start", (a.StartPostgres(standby=True),))
+
+
+def beside_primary(quorum: Quorum, *streams: Member, age_ms: int = 0, **changes: Any) -> Observation:
+    replicas = tuple(ReplicaReport(m, "streaming" if m in streams else "catchup", None) for m in (N2, N3, N4))
+    peers = {"n1": peer(N1, NOW_MS - age_ms, status=ServerStatus.PRIMARY, replicas=replicas)}
+    return replace(observation(cluster_state=make_larger_state(4, 1).with_quorum(quorum), peers=peers), **changes)
+
+
+@cases(
+    "o, may_replace, is_blocked",
+    {
+        "outside the quorum": (beside_primary(any_of(1, N3), age_ms=FRESH_MS), True, False),
+        "outdated report": (beside_primary(any_of(1, N3), age_ms=FRESH_MS + 1), False, False),
+        "asynchronous": (beside_primary(any_of(0, N2)), True, False),
+        "another streams": (beside_primary(BOTH, N3), False, False),
+        "only a non-member streams": (beside_primary(BOTH, N2, N4), False, True),
+        "too few for the policy": (beside_primary(BOTH, N3, policy=Policy(synchronous_node_count=2)), False, True),
+        "degrading": (beside_primary(BOTH, policy=DEGRADING), False, False),
+        "no running primary": (beside_primary(BOTH, peers={}), False, False),
+        "election": (
+            beside_primary(BOTH, cluster_state=make_state().with_quorum(any_of(1, N3)).open_epoch()),
+            False,
+            False,
+        ),
+    },
+)
+def test_data_is_replaced_only_beside_a_primary_that_does_not_rely_on_it(
+    o: Observation, may_replace: bool, is_blocked: bool
+) -> None:
+    assert o.cluster_state is not None
+    assert (may_replace_data(o, o.cluster_state), is_removal_blocked(o, o.cluster_state)) == (may_replace, is_blocked)

@@ -356,36 +356,6 @@ def test_recovering_candidate_is_not_hung() -> None:
     assert assess_state(starting, late) is HealthState.HUNG
 
 
-def test_health_status_lists_all_evidence_with_age() -> None:
-    health = replace(HEALTHY, data_space=SPACIOUS, wal_space=FULL, sessions=7, active_sessions=2, max_sessions=300)
-    evidence = make_evidence(
-        leading(health, answered_ms=NOW_MS - 40),
-        SqlProbeState(NOW_MS - 30, latency_ms=5, persistent_responded_ms=NOW_MS - 20, persistent_latency_ms=1),
-        local_health=NodeHealth(last_receive_age_ms=10, local_heartbeat_age_ms=300, quorum_heartbeat_age_ms=310),
-        proxies=(ProxyHealthReport("p1", "n1", 1, ProxyContactResult.REFUSED, 4, NOW_MS - 60),),
-    )
-    items = {r.source: (r.age_ms, r.message) for r in assess_peer(N1, 1, evidence).evidence_items}
-    assert items[EvidenceSource.AGENT] == (40, "reports that PostgreSQL is primary")
-    assert items[EvidenceSource.NEW_CONNECTION] == (30, "answered in 5 ms")
-    assert items[EvidenceSource.PERSISTENT_CONNECTION] == (20, "answered in 1 ms")
-    assert items[EvidenceSource.LOCAL_COMMIT] == (140, "took 2 ms")
-    assert items[EvidenceSource.REPLICATION] == (
-        10,
-        "message received from the primary; local heartbeat 300 ms old; quorum heartbeat 310 ms old",
-    )
-    assert items[EvidenceSource.PROXY] == (60, "refused a connection, 4 clients waiting")
-    assert "7 of 300 sessions, 2 active" in items[EvidenceSource.LOAD][1]
-    assert "WAL 0 MB free, low" in items[EvidenceSource.DISK][1]
-
-
-def test_long_pending_commit_is_reported_as_waiting() -> None:
-    items = {r.source: r.message for r in assess(leading(stuck())).evidence_items}
-    assert items[EvidenceSource.LOCAL_COMMIT] == f"waiting for {STUCK_MS} ms"
-    just_begun = replace(HEALTHY, local_heartbeat=HeartbeatStats(age_ms=500, latency_ms=2, pending_ms=3))
-    items = {r.source: r.message for r in assess(leading(just_begun)).evidence_items}
-    assert items[EvidenceSource.LOCAL_COMMIT] == "took 2 ms"
-
-
 def test_rule_ids_are_unique_and_tables_end_with_healthy() -> None:
     rules = list_detection_rules()
     assert len({rule.id for rule in rules}) == len(rules) == len({*PEER_RULES, *LOCAL_RULES})

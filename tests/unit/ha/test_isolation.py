@@ -1,6 +1,7 @@
 """Isolation of a former primary, which must never block a node that the cluster may need."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -14,20 +15,38 @@ from holdfast.core.model.cluster_state import (
     Quorum,
     Region,
 )
-from holdfast.core.model.isolation import IsolationRecord, NetworkFenceRecord
+from holdfast.core.model.isolation import FencingRecord, IsolationRecord, NetworkFenceRecord
 from holdfast.core.model.lsn import TimelineSwitch
-from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.ha.isolation import (
     AccessLevel,
+    FencingAction,
     LeadershipHistory,
     NetworkFenceRequest,
     decide_access_level,
+    decide_fencing,
     explain_isolation_end,
     next_fence_request,
     update_leadership_history,
 )
 from holdfast.ha.observation import ClusterStateProblem, Observation
-from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, peer, primary, standby, streaming
+from tests.support.ha.builders import (
+    BOTH,
+    N1,
+    N2,
+    N3,
+    NOW_MS,
+    PAUSED,
+    TIMEOUTS,
+    at,
+    make_state,
+    observation,
+    peer,
+    primary,
+    standby,
+    streaming,
+)
+from tests.support.ha.tables import cases
 
 STOPPED = ServerView(ServerStatus.STOPPED)
 WITHOUT_N1 = Quorum(frozenset({N3}), 1)
@@ -220,3 +239,72 @@ def test_standby_region_ends_the_isolations_from_its_time_as_primary_region() ->
     o = observation(N1, cluster_state=state)
     assert next_fence_request(fences, o) is None
     assert update_leadership_history(LeadershipHistory(was_leader=True, lost_epoch=2), o) == LeadershipHistory()
+
+
+def test_invalid_cluster_state_does_not_change_the_history() -> None:
+    history = LeadershipHistory(was_leader=True)
+    assert update_leadership_history(history, seen_by_n1(state_problem=ClusterStateProblem.FOREIGN)) == history
+
+
+@pytest.mark.parametrize(("phase", "fact"), [(EpochPhase.ELECTING, "failover"), (EpochPhase.STANDBY, "other region")])
+def test_end_of_an_isolation_without_a_primary_is_explained(phase: EpochPhase, fact: str) -> None:
+    assert fact in explain_isolation_end(seen_by_n1(cluster_state=make_state(2, phase)))
+
+
+DEPOSED = DeposedLeader("n1", 2)
+SILENCE_MS = TIMEOUTS.unreachable_timeout_ms
+COMMAND_TIMEOUT_MS = 10_000
+
+
+def successor(*replicas: Replica, **changes: Any) -> Observation:
+    state = replace(served_by_n2(), deposed_leaders=(DEPOSED,))
+    return replace(observation(cluster_state=state, server=primary(2, 100, replicas=replicas)), **changes)
+
+
+@cases(
+    "lifted_epoch, o, expected",
+    {
+        "lifted after this failover": (2, successor(), None),
+        "lifted after an earlier one": (1, successor(), NetworkFenceRequest("n1", lift=False)),
+        "streams divergent WAL": (1, successor(streaming(N1, 100)), NetworkFenceRequest("n1", lift=False)),
+        "no cluster state": (1, successor(cluster_state=None), None),
+    },
+)
+def test_each_failover_isolates_the_former_primary_once(lifted_epoch: int, o: Observation, expected: object) -> None:
+    assert next_fence_request({"n1": NetworkFenceRecord("n1", lifted_epoch, True, True)}, o) == expected
+
+
+def reporting(**changes: Any) -> Observation:
+    return successor(peers={"n1": peer(N1, **{"cluster_epoch": 2, **changes})})
+
+
+def with_runner(age_ms: int) -> Observation:
+    return successor(peers={"n3": peer(N3, NOW_MS - age_ms)})
+
+
+@cases(
+    "o, record, pending_ms, action",
+    {
+        "just deposed": (successor(), FencingRecord(2), SILENCE_MS - 1, "WAIT"),
+        "silent": (successor(streaming(N3, 100)), FencingRecord(2), SILENCE_MS, "RUN"),
+        "settled": (successor(), FencingRecord(2, is_settled=True), 0, "SETTLE"),
+        "settled for an earlier failover": (successor(), FencingRecord(1, is_settled=True), SILENCE_MS, "RUN"),
+        "connected as a standby": (successor(streaming(N1, 100)), FencingRecord(2), 0, "SETTLE"),
+        "has stepped down": (reporting(), FencingRecord(2), 0, "SETTLE"),
+        "report predates the failover": (reporting(cluster_epoch=1), FencingRecord(2), SILENCE_MS, "RUN"),
+        "still a primary": (reporting(status=ServerStatus.PRIMARY), FencingRecord(2), SILENCE_MS, "RUN"),
+        "paused": (successor(policy=PAUSED), FencingRecord(2), SILENCE_MS, "WAIT"),
+        "another runs the command": (
+            with_runner(SILENCE_MS - 1),
+            FencingRecord(2, "n3"),
+            COMMAND_TIMEOUT_MS - 1,
+            "WAIT",
+        ),
+        "its command is overdue": (with_runner(0), FencingRecord(2, "n3"), COMMAND_TIMEOUT_MS, "RUN"),
+        "it is silent": (with_runner(SILENCE_MS), FencingRecord(2, "n3"), SILENCE_MS, "RUN"),
+    },
+)
+def test_fencing_command_runs_unless_it_is_needless(
+    o: Observation, record: FencingRecord, pending_ms: int, action: str
+) -> None:
+    assert decide_fencing(DEPOSED, record, o, pending_ms, COMMAND_TIMEOUT_MS) is FencingAction[action]

@@ -1,11 +1,20 @@
 """Plans of ``holdfast failover``, the rules that apply to a forced epoch, and the choice of etcd members."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
-from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Quorum, Region
+from holdfast.core.model.cluster_state import (
+    NO_QUORUM,
+    ClusterState,
+    DeposedLeader,
+    EpochPhase,
+    LeaderConfiguration,
+    Quorum,
+    Region,
+)
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport, ReplicaReport
@@ -13,11 +22,36 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import StopPostgres
 from holdfast.ha.dcs_members import select_new_members
 from holdfast.ha.election import find_best_candidate, prevote_passes
-from holdfast.ha.manual_failover import FailoverPlan, check_forced_epoch, plan_election, plan_forced_failover
-from holdfast.ha.observation import ClusterStateProblem
+from holdfast.ha.manual_failover import (
+    FailoverPlan,
+    check_forced_epoch,
+    find_working_primary,
+    plan_election,
+    plan_forced_failover,
+)
+from holdfast.ha.observation import ClusterStateProblem, PeerState
 from holdfast.ha.rules import planned_quorum
 from holdfast.ha.state_table import decide
-from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, peer, primary, report
+from tests.support.ha.builders import (
+    ASYNCHRONOUS,
+    BOTH,
+    N1,
+    N2,
+    N3,
+    N4,
+    any_of,
+    at,
+    make_larger_state,
+    make_state,
+    observation,
+    participant,
+    peer,
+    primary,
+    recloned,
+    report,
+    unpromotable,
+)
+from tests.support.ha.tables import cases, list_names
 
 SERVING = make_state()
 BEHIND = report(N2, position=at(1, 100), system_identifier="sys", membership=SERVING.membership)
@@ -114,7 +148,7 @@ def test_outdated_dcs_yields_to_members_and_epoch_that_agents_remember() -> None
     ("state", "other", "to", "message"),
     [
         (SERVING, AHEAD, "n9", "no such node"),
-        (SERVING, AHEAD, "n1", "no responding agent"),
+        (SERVING, AHEAD, "n1", "data directory on n1"),
         (SERVING, PRIMARY, "n2", "holdfast switchover"),
         (SERVING, replace(AHEAD, position=None), None, "cannot be compared"),
         (SERVING, replace(AHEAD, cluster_id="other"), None, "another cluster"),
@@ -201,3 +235,105 @@ def test_running_primary_that_is_not_chosen_is_a_stated_risk() -> None:
     plan = force(SERVING, replace(PRIMARY, status=ServerStatus.UNRESPONSIVE, replicas=()), BEHIND, AHEAD)
     assert plan.absent_nodes == ()
     assert "n1 may still be committing" in plan.risks[0]
+
+
+@cases(
+    "reports, is_working",
+    {
+        "serving": ((PRIMARY, BEHIND), True),
+        "agent of its standby is down": ((PRIMARY, AHEAD), False),
+        "standby catches up": ((replace(PRIMARY, replicas=(ReplicaReport(N2, "catchup", None),)), BEHIND), False),
+        "barrier": ((replace(PRIMARY, observed_state="barrier_set"), BEHIND), False),
+        "other data directory": ((replace(PRIMARY, member=recloned(N1)), BEHIND), False),
+    },
+)
+def test_primary_works_only_if_it_can_commit(reports: tuple[NodeReport, ...], is_working: bool) -> None:
+    assert find_working_primary(SERVING, by_name(*reports)) == ("n1" if is_working else None)
+
+
+@cases(
+    "reports, to, target, steps",
+    {
+        "working primary": ((PRIMARY, BEHIND), None, "n1", []),
+        "working target": ((PRIMARY, BEHIND), "n1", "n1", []),
+        "switchover": ((PRIMARY, BEHIND), "n2", "n2", ["n1 n2"]),
+        "election": ((BEHIND, AHEAD), None, None, [""]),
+        "election and switchover": ((BEHIND, AHEAD), "n2", "n2", ["", "n2"]),
+    },
+)
+def test_unforced_failover_has_only_the_necessary_steps(
+    reports: tuple[NodeReport, ...], to: str | None, target: str | None, steps: list[str]
+) -> None:
+    plan = plan_election(SERVING, DEFAULT_POLICY, by_name(*reports), to)
+    assert (plan.target, [list_names(step) for step in plan.steps]) == (target, steps)
+
+
+def test_refusal_of_an_unforced_failover_names_the_obstacle() -> None:
+    with pytest.raises(HoldfastError, match=r"n2\.promotable=true"):
+        plan_election(SERVING, unpromotable("n2"), by_name(BEHIND, AHEAD), "n2")
+    with pytest.raises(HoldfastError, match="n2 does not answer"):
+        plan_election(SERVING.open_epoch(), DEFAULT_POLICY, by_name(AHEAD), None)
+
+
+def test_forced_state_has_the_survivors_and_an_epoch_above_every_timeline() -> None:
+    empty = replace(PRIMARY, member=None, position=None)
+    state = replace(SERVING, deposed_leaders=(DeposedLeader("n3", 1),))
+    assert forced_state(
+        state, empty, BEHIND, replace(AHEAD, position=at(39, 1)), report(N4, position=at(99, 1))
+    ) == replace(
+        make_state(140, EpochPhase.ELECTING),
+        committed=LeaderConfiguration(N3, 39, any_of(0, N2)),
+        deposed_leaders=(DeposedLeader("n1", 140),),
+        forced_epoch=140,
+        may_serve_alone=True,
+    )
+
+
+FAILING = (Finding("repair_failing", Severity.ALARM, ""),)
+
+
+@cases(
+    "changes, to, target",
+    {
+        "fails to start": ({"status": ServerStatus.STOPPED, "findings": FAILING}, None, "n3"),
+        "only stopped": ({"status": ServerStatus.STOPPED}, None, "n2"),
+        "runs despite an alarm": ({"findings": FAILING}, None, "n2"),
+        "named despite foreign WAL": ({"observed_state": "foreign-wal"}, "n2", "n2"),
+    },
+)
+def test_node_that_can_start_is_preferred_among_equals(changes: dict[str, Any], to: str | None, target: str) -> None:
+    plan = force(SERVING, replace(BEHIND, position=AHEAD.position, **changes), AHEAD, to=to)
+    assert plan.target == target
+    assert not any("newer WAL" in risk for risk in plan.risks)
+
+
+@pytest.mark.parametrize(("policy", "risks"), [(DEFAULT_POLICY, 1), (ASYNCHRONOUS, 0)])
+def test_reduced_durability_is_a_risk_unless_the_policy_asks_for_it(policy: Policy, risks: int) -> None:
+    reports = by_name(report(N1, system_identifier="sys"), BEHIND, AHEAD)
+    assert len(plan_forced_failover("main", SERVING, policy, reports, None).risks) == risks
+
+
+def test_new_epoch_is_forced_without_a_majority_or_without_the_forced_node() -> None:
+    five = replace(SERVING, voters=make_larger_state(5, 1).voters)
+    assert force(five, PRIMARY, replace(BEHIND, membership=None)).cluster_state is not None
+    assert force(forced_state(SERVING, BEHIND), AHEAD).target == "n3"
+
+
+def forced_peer(forced_epoch: int, **changes: Any) -> PeerState:
+    return peer(N2, membership=replace(SERVING.membership, forced_epoch=forced_epoch), **changes)
+
+
+@cases(
+    "problem, peers, expected",
+    {
+        "too close to have known": (None, [forced_peer(220, status=ServerStatus.PRIMARY)], "FORCED_TWICE"),
+        "adjacent": (None, [forced_peer(121, cluster_epoch=121)], "FORCED_TWICE"),
+        "later": (None, [PeerState(), peer(N3), forced_peer(221)], "SUPERSEDED"),
+        "other cluster": (ClusterStateProblem.FOREIGN, [forced_peer(221)], "FOREIGN"),
+    },
+)
+def test_forced_epoch_of_a_peer_is_later_or_independent(
+    problem: ClusterStateProblem | None, peers: list[PeerState], expected: str
+) -> None:
+    state = replace(SERVING, forced_epoch=120)
+    assert check_forced_epoch(state, problem, state.membership, peers) is ClusterStateProblem[expected]

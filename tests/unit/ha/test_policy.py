@@ -9,7 +9,8 @@ from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.ha.durability import compute_num_sync, may_acquire_lease, may_grant_lease, may_have_granted_lease
 from holdfast.ha.policy_validation import validate_policy
-from tests.support.ha.builders import N1, N3, make_state, observation
+from tests.support.ha.builders import DEGRADING, N1, N3, make_larger_state, make_state, observation, unpromotable
+from tests.support.ha.tables import cases, list_numbers
 
 VOTERS = ("n1", "n2", "n3")
 
@@ -130,3 +131,19 @@ def test_only_lease_holder_is_known_to_have_granted_no_lease() -> None:
     assert may_have_granted_lease("n3", local, renewed)
     for after_recovery in (None, never_seen, LeaseRecord(N3, 1, Lsn(100))):
         assert may_have_granted_lease("n1", local, after_recovery)
+
+
+@cases(
+    "policy, size, numbers",
+    {
+        "one of one": (Policy(synchronous_node_count=1), 2, None),
+        "two of one": (Policy(synchronous_node_count=2), 2, [2, 1, 1]),
+        "three of four": (Policy(synchronous_node_count=3), 5, None),
+        "four of four": (Policy(synchronous_node_count=4), 5, [4, 4, 3]),
+        "degrading, two of one": (DEGRADING.with_changes({"synchronous_node_count": 2}), 2, [1, 2]),
+        "one promotable of two": (unpromotable("n2", policy=DEGRADING), 2, []),
+    },
+)
+def test_problem_of_a_policy_states_the_limit(policy: Policy, size: int, numbers: list[int] | None) -> None:
+    problems = validate_policy(policy, make_larger_state(size, 1).voters)
+    assert [list_numbers(problem) for problem in problems] == ([] if numbers is None else [numbers])

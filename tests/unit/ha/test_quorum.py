@@ -5,12 +5,13 @@ from itertools import chain, combinations
 
 import pytest
 
-from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, Quorum
 from holdfast.core.model.lsn import Lsn
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.quorum import (
     DcsQuorumStep,
+    FaultTolerance,
     PostgresQuorumStep,
     compute_fault_tolerance,
     compute_target_quorum,
@@ -20,6 +21,8 @@ from holdfast.ha.quorum import (
     is_flushed_by_quorum,
     next_quorum_step,
 )
+from tests.support.ha.builders import ASYNCHRONOUS, BOTH, N1, N2, N3, any_of
+from tests.support.ha.tables import cases
 
 M = tuple(Member(f"n{i}", f"0000000{i}") for i in range(1, 5))
 LEADER = Member("n9", "00000009")
@@ -190,3 +193,53 @@ def test_quorum_round_trips_through_synchronous_standby_names() -> None:
             assert Quorum.parse(str(quorum)) == quorum
     for foreign in ("", "*", "ANY 1 (holdfast_barrier)", "FIRST 1 (n1_00000001)", "ANY 1 (n1_00000001, someone)"):
         assert Quorum.parse(foreign) is None
+
+
+@cases(
+    "num_sync, participants, unverified, is_enough",
+    {
+        "verified standbys": (1, {N1, N2, N3}, {N1}, True),
+        "unverified primary and one standby": (1, {N1, N2}, {N1}, False),
+        "unverified standby": (1, {N2, N3}, {N3}, False),
+        "all unverified, none absent": (1, {N1, N2, N3}, {N1, N2, N3}, True),
+        "asynchronous": (0, {N1}, {N1}, True),
+    },
+)
+def test_unverified_member_counts_only_if_none_is_absent(
+    num_sync: int, participants: set[Member], unverified: set[Member], is_enough: bool
+) -> None:
+    committed = LeaderConfiguration(N1, 1, any_of(num_sync, N2, N3))
+    assert has_enough_participants(committed, participants, unverified) is is_enough
+
+
+@cases(
+    "in_dcs, streams, policy, expected",
+    {
+        "asynchronous first": (BOTH, {N3}, ASYNCHRONOUS, any_of(0, N2, N3)),
+        "the rest does not stream": (BOTH, set(), DEFAULT_POLICY, BOTH),
+        "the rest is too small": (BOTH, {N3}, Policy(synchronous_node_count=2), BOTH),
+        "no commit waits for the rest": (any_of(0, N2, N3), set(), DEFAULT_POLICY, any_of(0, N3)),
+        "no commit waits for too few": (any_of(0, N2, N3), {N3}, Policy(synchronous_node_count=2), any_of(0, N3)),
+        "too few for the policy": (any_of(1, N3), {N3}, Policy(synchronous_node_count=2), any_of(1, N3)),
+    },
+)
+def test_member_leaves_only_if_commits_can_continue(
+    in_dcs: Quorum, streams: set[Member], policy: Policy, expected: Quorum
+) -> None:
+    count = partial(compute_num_sync, policy)
+    assert compute_target_quorum(in_dcs, frozenset(streams), frozenset({N2}), count, may_degrade=False) == expected
+
+
+@cases(
+    "quorum, streams, may_degrade, expected",
+    {
+        "pair": (any_of(1, N2), [N2], False, (False, 0)),
+        "degrading pair": (any_of(1, N2), [N2], True, (True, 1)),
+        "asynchronous": (any_of(0, N2, N3), [N2, N3], True, (False, 2)),
+        "blocked": (BOTH, [], False, (False, 0)),
+    },
+)
+def test_fault_tolerance_depends_on_the_policy(
+    quorum: Quorum, streams: list[Member], may_degrade: bool, expected: tuple[bool, int]
+) -> None:
+    assert compute_fault_tolerance(quorum, streams, may_degrade=may_degrade) == FaultTolerance(*expected)

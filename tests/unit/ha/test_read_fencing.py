@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Quorum
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, ElectionParticipant, EpochPhase, Quorum
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_health import HeartbeatStats
 from holdfast.core.model.server_view import ServerStatus, ServerView
@@ -114,3 +114,21 @@ def test_read_lease_never_exceeds_candidate_wait() -> None:
     assert [compute_read_lease_ms(alone, ms, confirmed) for ms in (-1, 400, 9000)] == [0, 400, TIMEOUTS.read_lease_ms]
     assert compute_read_lease_ms(waiting, 9000, confirmed) == TIMEOUTS.read_lease_ms - 310
     assert compute_read_lease_ms(waiting, 9000, HeartbeatStats()) == 0
+
+
+@pytest.mark.parametrize("participants", [(), idle_participants(0)])
+def test_read_lease_is_awaited_with_an_allowance_for_clock_drift(participants: object) -> None:
+    for waited_ms, has_expired in ((LONG_MS - 1, False), (LONG_MS, True)):
+        o = observation(cluster_state=PROMOTING, participants=participants, phase_since_ms=NOW_MS - waited_ms)
+        assert have_old_read_leases_expired(o, PROMOTING) is has_expired
+
+
+@pytest.mark.parametrize("heartbeat", [HeartbeatStats(900, 101), HeartbeatStats(10, None), HeartbeatStats(None, 10)])
+def test_old_or_unknown_heartbeat_gives_no_read_lease(heartbeat: HeartbeatStats) -> None:
+    assert compute_read_lease_ms(observation(N1, server=primary(1, 100)), 5000, heartbeat) == 0
+
+
+def test_sole_copy_needs_no_leader_lease_for_reads() -> None:
+    state = replace(make_state().with_quorum(NO_QUORUM), may_serve_alone=True)
+    o = observation(N1, server=primary(1, 100, ""), cluster_state=state)
+    assert compute_read_lease_ms(o, 0, HeartbeatStats()) == TIMEOUTS.read_lease_ms

@@ -2,27 +2,42 @@
 
 from dataclasses import replace
 
-from holdfast.core.config.policy import Durability, Policy
-from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, Quorum
+import pytest
+
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.model.cluster_state import (
+    NO_QUORUM,
+    ClusterState,
+    EpochPhase,
+    Member,
+    NodeChange,
+    NodeOperation,
+    Quorum,
+)
 from holdfast.core.model.lsn import Lsn
-from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
 from holdfast.ha.switchover import select_switchover_target
 from holdfast.ha.sync_standbys import (
+    CATCH_UP_BYTES,
     LeaseAction,
     MembershipChange,
     MembershipRule,
     decide_lease_action,
+    find_caught_up_members,
     plan_membership_change,
 )
 from tests.support.ha.builders import (
+    ASYNCHRONOUS,
     BARRIER,
     BOTH,
     N1,
     N2,
     N3,
     NOW_MS,
+    PAUSED,
+    any_of,
     at,
     make_state,
     observation,
@@ -30,6 +45,7 @@ from tests.support.ha.builders import (
     primary,
     streaming,
 )
+from tests.support.ha.tables import cases
 
 ONLY_N2 = Quorum(frozenset({N2}), 1)
 
@@ -188,3 +204,73 @@ def test_standby_that_is_not_promotable_leaves_the_quorum_and_does_not_join_it()
     assert action(replace(o, policy=policy), state) == a.ApplyPostgresQuorum(ONLY_N2)
     o, state = leader(ONLY_N2, ONLY_N2, N2, N3)
     assert action(replace(o, policy=policy), state) is None
+
+
+@cases(
+    "status, policy, num_sync, expected",
+    {
+        "started by the operator": (ServerStatus.STARTING, PAUSED, 0, LeaseAction.RENEW),
+        "started by the agent": (ServerStatus.STARTING, DEFAULT_POLICY, 0, LeaseAction.LET_EXPIRE),
+        "synchronous": (ServerStatus.STARTING, PAUSED, 1, LeaseAction.LET_EXPIRE),
+        "stopped": (ServerStatus.STOPPED, PAUSED, 0, LeaseAction.LET_EXPIRE),
+    },
+)
+def test_starting_server_gets_the_lease_only_if_no_barrier_holds_it_back(
+    status: ServerStatus, policy: Policy, num_sync: int, expected: LeaseAction
+) -> None:
+    o, _ = leader(any_of(num_sync, N2, N3), BOTH)
+    assert lease_action(replace(o, server=ServerView(status), policy=policy)) is expected
+
+
+@cases(
+    "state, flush_lsn, is_verified, is_caught_up",
+    {
+        "at the limit": ("streaming", 100, True, True),
+        "behind": ("streaming", 99, True, False),
+        "nothing flushed": ("streaming", None, True, False),
+        "catching up": ("catchup", 100, True, False),
+        "unverified": ("streaming", 100, False, False),
+    },
+)
+def test_new_standby_counts_once_it_has_caught_up(
+    state: str, flush_lsn: Lsn | None, is_verified: bool, is_caught_up: bool
+) -> None:
+    server = primary(1, 100 + CATCH_UP_BYTES, replicas=(Replica(N3, state, flush_lsn, False),))
+    o = observation(N1, server=server, peers={"n3": peer(N3, is_wal_verified=is_verified)})
+    assert find_caught_up_members(o, make_state().with_quorum(ONLY_N2)) == ({N3} if is_caught_up else set())
+
+
+def test_unverified_primary_keeps_a_synchronous_quorum() -> None:
+    o, state = leader(ONLY_N2, ONLY_N2, N2, N3)
+    assert action(replace(o, is_wal_verified=False), state) is None
+
+
+@pytest.mark.parametrize(("is_sole_copy", "expected"), [(True, a.ApplyPostgresQuorum(ONLY_N2)), (False, None)])
+def test_first_standby_becomes_synchronous_whatever_the_policy(is_sole_copy: bool, expected: a.Action | None) -> None:
+    o, state = leader(any_of(0, N2), NO_QUORUM, N2)
+    state = replace(state, may_serve_alone=is_sole_copy)
+    o = replace(o, cluster_state=state, policy=ASYNCHRONOUS, server=replace(o.server, synchronous_standby_names=""))
+    assert action(o, state) == expected
+
+
+def test_sole_copy_changes_its_asynchronous_quorum_without_a_lease() -> None:
+    o, state = leader(NO_QUORUM, NO_QUORUM, N2)
+    state = replace(state, may_serve_alone=True)
+    o = replace(o, cluster_state=state, server=replace(o.server, synchronous_standby_names=""))
+    assert action(o, state) == a.ApplyDcsQuorum(any_of(0, N2))
+
+
+@cases(
+    "streams, expected",
+    {
+        "replaced": ((N2, N3), a.ApplyPostgresQuorum(ONLY_N2)),
+        "no other is left": ((N3,), a.ApplyPostgresQuorum(any_of(1, N3))),
+    },
+)
+def test_retiring_standby_leaves_the_quorum_unless_it_is_the_last(
+    streams: tuple[Member, ...], expected: a.Action
+) -> None:
+    o, state = leader(BOTH, BOTH, *streams)
+    state = state.with_node_change(NodeChange(NodeOperation.REMOVE, "n3"))
+    o = replace(o, cluster_state=state, last_streamed_ms=dict.fromkeys(BOTH.members.difference(streams), 0))
+    assert action(o, state) == expected

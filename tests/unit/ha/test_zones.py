@@ -1,12 +1,14 @@
 """Zone-related validation, findings and forecasts."""
 
-from holdfast.core.config.policy import Durability, NodeTags, Policy
-from holdfast.core.model.cluster_state import ClusterState, Quorum
+import pytest
+
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy
+from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.zones import ZoneRule, check_zone_redundancy
-from tests.support.ha.builders import N1, N2, N3, at, make_state, report
+from tests.support.ha.builders import DEGRADING, N1, N2, N3, at, make_state, report, with_zones
 from tests.support.ha.components import assess_voters
 
 NODES = ("n1", "n2", "n3")
@@ -62,3 +64,11 @@ def test_count_must_be_satisfiable_outside_every_zone() -> None:
     (problem,) = validate_policy(zoned("a", "a", "a", "b", synchronous_node_count=2), nodes)
     assert "a primary in zone a would accept no writes" in problem
     assert validate_policy(zoned("a", "a", "b", "b", "c", synchronous_node_count=2), nodes, ("n5",)) == []
+
+
+@pytest.mark.parametrize(("policy", "last_resort"), [(DEFAULT_POLICY, set()), (DEGRADING, {N2})])
+def test_standby_in_the_zone_of_the_primary_is_at_most_the_last_resort(
+    policy: Policy, last_resort: set[Member]
+) -> None:
+    rule = ZoneRule(with_zones("aab", policy), NODES)
+    assert (rule.select("n1", {N2, N3}), rule.select("n1", {N2})) == ({N3}, last_resort)
