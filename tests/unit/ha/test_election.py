@@ -2,11 +2,12 @@
 
 from dataclasses import replace
 from itertools import product
+from typing import Any
 
 import pytest
 
 from holdfast.core.config.policy import Durability, Policy, PromotionMode
-from holdfast.core.model.cluster_state import EpochPhase, Quorum
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member, Membership, Quorum
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import HealthState
@@ -16,27 +17,35 @@ from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.ha.election import (
     COORDINATION_TABLE,
-    CoordinationTrigger,
     coordinate,
     detect_trigger,
-    phase_timeout_ms,
+    find_available_members,
+    find_best_candidate,
     prevote_passes,
 )
-from holdfast.ha.observation import Observation, PeerState
+from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from tests.support.ha.builders import (
+    DEGRADING,
+    FRESH_MS,
     N1,
     N2,
     N3,
     NOW_MS,
+    STOPPED,
     TIMEOUTS,
+    any_of,
     at,
     make_health,
+    make_larger_state,
     make_state,
     observation,
     participant,
     peer,
+    recloned,
     report,
+    standby,
 )
+from tests.support.ha.tables import cases
 
 DEAD = make_health(HealthState.DEAD)
 
@@ -51,13 +60,6 @@ def suspecting(*others: str) -> Observation:
     """Observe from N2 while it and `others` report N1 as dead; all agents respond."""
     peers = {m.node: peer(m, health_status=DEAD if m.node in others else None) for m in (N1, N3)}
     return observation(health_status=DEAD, suspected_since_ms=NOW_MS, peers=peers)
-
-
-def test_candidate_ready_is_illegal_outside_election() -> None:
-    legal = set(COORDINATION_TABLE)
-    illegal = set(product(EpochPhase, CoordinationTrigger)) - legal
-    assert (EpochPhase.SERVING, CoordinationTrigger.CANDIDATE_READY) in illegal
-    assert (EpochPhase.PROMOTING, CoordinationTrigger.CANDIDATE_READY) in illegal
 
 
 @pytest.mark.parametrize("phase", list(EpochPhase))
@@ -201,16 +203,6 @@ def test_winner_chooses_itself_at_once_and_others_after_grace_period() -> None:
     assert rule_and_actions(later) == ("epoch.choose", chosen)
 
 
-def test_stalled_phase_is_replaced_with_staggered_backoff() -> None:
-    o = replace(electing(2), progress_ms=NOW_MS - 60_000, suspected_since_ms=NOW_MS)
-    assert rule_and_actions(o)[0] == "epoch.replace"
-    second = make_state(2, EpochPhase.ELECTING)
-    fifth = make_state(5, EpochPhase.ELECTING)
-    assert phase_timeout_ms(o, fifth) > phase_timeout_ms(o, second)
-    ranks = {phase_timeout_ms(replace(o, node=n), second) for n in ("n1", "n2", "n3")}
-    assert len(ranks) == 3
-
-
 def test_initial_promotion_is_never_replaced() -> None:
     new = replace(make_state(1, EpochPhase.PROMOTING, N1), committed=replace(make_state().committed, epoch=0))
     o = observation(cluster_state=new, progress_ms=NOW_MS - 10_000_000)
@@ -219,13 +211,6 @@ def test_initial_promotion_is_never_replaced() -> None:
 
 def test_non_voter_does_not_coordinate() -> None:
     assert coordinate(observation(node="n9")) is None
-
-
-def test_abandoned_switchover_expires() -> None:
-    waiting = replace(make_state(), switchover_target="n2")
-    o = observation(cluster_state=waiting, health_status=make_health(HealthState.HEALTHY), progress_ms=NOW_MS - 6000)
-    assert rule_and_actions(o)[0] == "epoch.idle"
-    assert rule_and_actions(replace(o, progress_ms=NOW_MS - 60_000)) == ("switchover.expire", (a.CancelSwitchover(),))
 
 
 def test_failover_waits_for_required_approval() -> None:
@@ -312,3 +297,178 @@ def test_prevote_counts_non_quorum_standby_as_follower() -> None:
         o, peers=elsewhere, now_ms=NOW_MS + 100, health_status=replace(DEAD, reason="no answer for 1600 ms")
     )
     assert rule_and_actions(later) == rule_and_actions(replace(o, peers=elsewhere))
+
+
+SERVING = make_state()
+ELECTING = SERVING.open_epoch()
+GRACE_MS = TIMEOUTS.election_grace_ms
+RESTART_GRACE_MS = TIMEOUTS.leader_restart_grace_ms
+
+
+@cases(
+    "changes, members",
+    {
+        "all": ({}, {N1, N2, N3}),
+        "this node is rebuilt": ({"rebuilding": True}, {N1, N3}),
+        "has foreign WAL": ({"server": replace(STOPPED, promoted_externally=True)}, {N1, N3}),
+        "does not respond": ({"server": ServerView(ServerStatus.UNRESPONSIVE)}, {N1, N3}),
+        "quorum member without a position": ({"peers": {"n3": peer(N3, position=None)}}, {N2, N3}),
+        "new member without a position": ({"peers": {"n3": peer(recloned(N3), position=None)}}, {N2}),
+    },
+)
+def test_available_members_could_join_an_election(changes: dict[str, Any], members: set[Member]) -> None:
+    assert find_available_members(replace(suspecting(), **changes), SERVING, NOW_MS) == members
+
+
+@cases(
+    "own_lsn, other_lsn, state, passes",
+    {
+        "this standby": (100, 99, NO_SYNC, True),
+        "the other standby": (99, 100, NO_SYNC, True),
+        "neither": (99, 99, NO_SYNC, False),
+        "synchronous": (100, 100, make_larger_state(4, 1), False),
+        "sole copy": (100, 100, replace(NO_SYNC, may_serve_alone=True), False),
+    },
+)
+def test_prevote_accepts_lag_only_if_asynchronous(
+    own_lsn: int, other_lsn: int, state: ClusterState, passes: bool
+) -> None:
+    peers = {"n3": peer(N3, position=at(1, other_lsn))}
+    o = observation(server=standby(1, own_lsn), peers=peers, policy=ASYNC, lease=RENEWED)
+    assert prevote_passes(o, state, frozenset({N2, N3})) is passes
+
+
+@cases(
+    "changes, facts",
+    {
+        "silent": ({}, ["n1 is dead", "n1 does not answer", "n3 cannot join"]),
+        "this node is rebuilt": ({"rebuilding": True}, ["n2 is being rewound"]),
+        "this node does not respond": ({"server": ServerView(ServerStatus.UNRESPONSIVE)}, ["n2 cannot join"]),
+    },
+)
+def test_blocked_failover_names_the_state_of_each_missing_node(changes: dict[str, Any], facts: list[str]) -> None:
+    peers = {"n1": replace(peer(N1, NOW_MS - 1), polled_ms=NOW_MS), "n3": peer(N3, health_status=DEAD, alarm="x")}
+    _, (wait,) = rule_and_actions(replace(suspecting(), peers=peers, **changes))
+    assert isinstance(wait, a.ReportWait)
+    assert [fact for fact in facts if fact in wait.reason] == facts
+
+
+@cases(
+    "o, is_suspected",
+    {
+        "fresh vote": (replace(suspecting(), peers={"n3": peer(N3, NOW_MS - FRESH_MS, health_status=DEAD)}), True),
+        "outdated vote": (
+            replace(suspecting(), peers={"n3": peer(N3, NOW_MS - FRESH_MS - 1, health_status=DEAD)}),
+            False,
+        ),
+        "two of four": (replace(suspecting("n3"), cluster_state=make_larger_state(4, 2)), False),
+        "three of five": (replace(suspecting("n1", "n3"), cluster_state=make_larger_state(5, 2)), True),
+        "no own assessment": (replace(suspecting("n1", "n3"), health_status=None), False),
+    },
+)
+def test_suspicion_needs_recent_votes_of_a_majority(o: Observation, is_suspected: bool) -> None:
+    assert rule_and_actions(o)[0] == ("epoch.leader-failed" if is_suspected else "epoch.idle")
+
+
+@pytest.mark.parametrize(("member", "rule"), [(N2, "epoch.candidate-failed"), (N3, "epoch.idle")])
+def test_failed_candidate_is_replaced_by_the_other_voters(member: Member, rule: str) -> None:
+    dead = make_health(HealthState.DEAD, N3, 2)
+    peers = {m.node: peer(m, health_status=dead) for m in (N1, N2, N3) if m != member}
+    o = observation(
+        member, cluster_state=ELECTING.with_candidate(N3), health_status=dead, peers=peers, progress_ms=NOW_MS
+    )
+    assert rule_and_actions(o)[0] == rule
+
+
+def test_invalid_cluster_state_is_not_coordinated() -> None:
+    assert coordinate(replace(suspecting("n3"), state_problem=ClusterStateProblem.FOREIGN)) is None
+
+
+@cases(
+    "member, state, timeout_ms, rule",
+    {
+        "first election": (N1, ELECTING, 3000, "epoch.replace"),
+        "third voter, an eighth later each": (N3, ELECTING, 3750, "epoch.replace"),
+        "third election": (N1, make_state(4, EpochPhase.ELECTING), 12_000, "epoch.replace"),
+        "limit": (N1, make_state(100, EpochPhase.ELECTING), 60_000, "epoch.replace"),
+        "promotion": (N1, ELECTING.with_candidate(N2), 5000, "epoch.replace"),
+        "switchover": (N2, SERVING.with_switchover_target("n2"), 11_000, "switchover.expire"),
+    },
+)
+def test_phase_without_progress_times_out(member: Member, state: ClusterState, timeout_ms: int, rule: str) -> None:
+    o = observation(member, cluster_state=state, progress_ms=NOW_MS - timeout_ms)
+    assert rule_and_actions(replace(o, now_ms=NOW_MS - 1))[0] == "epoch.idle"
+    assert rule_and_actions(o)[0] == rule
+
+
+def find_candidate(state: ClusterState, lsns: dict[Member, int], age_ms: int = 0) -> Member | None:
+    joined = tuple(participant(member, state.epoch, 1, lsn) for member, lsn in lsns.items())
+    choice = find_best_candidate(observation(participants=joined, phase_since_ms=NOW_MS - age_ms), state)
+    return None if choice is None else choice.candidate
+
+
+@cases(
+    "state, lsns, age_ms, candidate",
+    {
+        "standbys have time to join": (ELECTING, {N1: 100}, RESTART_GRACE_MS - 1, None),
+        "they have had it": (ELECTING, {N1: 100}, RESTART_GRACE_MS, N1),
+        "second asynchronous election": (replace(NO_SYNC, epoch=3), {N1: 101, N2: 100}, 0, N1),
+        "third": (replace(NO_SYNC, epoch=4), {N1: 101, N2: 100}, 0, N2),
+        "third, sole copy": (replace(NO_SYNC, epoch=4, may_serve_alone=True), {N1: 101, N2: 100}, 0, N1),
+        "forced node has not joined": (replace(NO_SYNC, may_serve_alone=True, forced_epoch=2), {N2: 100}, 0, None),
+    },
+)
+def test_former_primary_is_the_last_resort(
+    state: ClusterState, lsns: dict[Member, int], age_ms: int, candidate: Member | None
+) -> None:
+    assert find_candidate(state, lsns, age_ms) == candidate
+
+
+def with_n3(age_ms: int = 0, **changes: Any) -> Observation:
+    """Observe from N2, which has all WAL of N1, before N3 has joined."""
+    return replace(electing(1, 2), peers={"n3": peer(N3, NOW_MS - age_ms, **changes)})
+
+
+def unfit(*, is_n3_unfit: bool) -> Observation:
+    """Observe from N2, which lacks a library, and is the only participant so far but enough."""
+    peers = {"n1": peer(N1), "n3": peer(N3, repair=RepairReport(is_unfit=is_n3_unfit))}
+    state = ELECTING.with_quorum(any_of(2, N2, N3))
+    return replace(electing(2), cluster_state=state, policy=DEGRADING, peers=peers, is_unfit=True)
+
+
+UNVERIFIED_N1 = {"n1": peer(N1, is_wal_verified=False)}
+
+
+@cases(
+    "o, grace_ms",
+    {
+        "standby about to join": (with_n3(1000), GRACE_MS),
+        "silent standby": (with_n3(1001), 0),
+        "unfit candidate": (unfit(is_n3_unfit=False), RESTART_GRACE_MS),
+        "the other is unfit too": (unfit(is_n3_unfit=True), GRACE_MS),
+        "unverified, asynchronous": (replace(with_n3(), cluster_state=NO_SYNC, is_wal_verified=False), 3000),
+        "unverified, none missing": (replace(electing(1, 2), cluster_state=NO_SYNC, peers=UNVERIFIED_N1), 0),
+        "unverified, synchronous": (replace(with_n3(), is_wal_verified=False), GRACE_MS),
+    },
+)
+def test_candidate_waits_for_nodes_that_could_improve_the_choice(o: Observation, grace_ms: int) -> None:
+    assert rule_and_actions(replace(o, candidate_ready_since_ms=NOW_MS - grace_ms + 1)) == ("epoch.choose", ())
+    _, actions = rule_and_actions(replace(o, candidate_ready_since_ms=NOW_MS - grace_ms))
+    assert [action.candidate for action in actions if isinstance(action, a.ChooseCandidate)] == [N2]
+
+
+@cases(
+    "version, changes, chooses",
+    {
+        "same state": (ELECTING.version, {}, True),
+        "later state of this epoch": ((2, 99), {}, False),
+        "next epoch": ((3, 0), {}, True),
+        "other cluster": ((2, 99), {"cluster_id": "other"}, True),
+        "before a forced failover": ((2, 99), {"membership": Membership((2, 99), (), (), None, 1)}, True),
+    },
+)
+def test_no_candidate_is_chosen_in_an_election_that_a_peer_has_seen_end(
+    version: tuple[int, int], changes: dict[str, Any], chooses: bool
+) -> None:
+    o = with_n3(**{"membership": replace(ELECTING.membership, version=version), **changes})
+    assert bool(rule_and_actions(replace(o, cluster_state=ELECTING, candidate_ready_since_ms=0))[1]) is chooses

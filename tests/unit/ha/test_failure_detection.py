@@ -1,17 +1,16 @@
 """Assessment of the primary's health from the collected evidence."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.model.node_health import DiskSpace, HeartbeatStats, NodeHealth
 from holdfast.core.model.node_report import (
-    EvidenceSource,
     HealthState,
     HealthStatus,
-    ProxyContactResult,
-    ProxyHealthReport,
 )
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failure_detection import (
@@ -26,7 +25,8 @@ from holdfast.ha.failure_detection import (
 from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState
 from holdfast.ha.observation import PeerState
 from holdfast.ha.state_table import GoalState
-from tests.support.ha.builders import N1, NOW_MS, TIMEOUTS, peer
+from tests.support.ha.builders import FRESH_MS, N1, NOW_MS, TIMEOUTS, peer, polled, recloned
+from tests.support.ha.tables import cases, list_numbers
 
 LONG_AGO_MS = NOW_MS - 60_000
 ALIVE = SqlProbeState(responded_ms=NOW_MS)
@@ -71,12 +71,6 @@ def test_agent_report_of_stopped_server_means_dead_at_once() -> None:
     assert assess_state(gone, SqlProbeState(responded_ms=NOW_MS - 500)) is HealthState.DEAD
 
 
-def test_server_not_yet_started_is_dead_only_after_timeout() -> None:
-    starting = peer(N1, status=ServerStatus.STOPPED)
-    assert assess_state(starting, SqlProbeState(), since_ms=NOW_MS - 100) is HealthState.UNKNOWN
-    assert assess_state(starting, SqlProbeState(), since_ms=LONG_AGO_MS) is HealthState.DEAD
-
-
 def test_leader_with_new_incarnation_is_dead() -> None:
     assert assess_state(peer(replace(N1, incarnation="ffffffff"))) is HealthState.DEAD
 
@@ -90,12 +84,6 @@ def test_agent_failure_alone_leaves_primary_healthy() -> None:
     assert assess_state(PeerState(responded_ms=LONG_AGO_MS, refused_ms=NOW_MS)) is HealthState.HEALTHY
 
 
-@pytest.mark.parametrize(("silent_ms", "expected"), [(1499, HealthState.HEALTHY), (1500, HealthState.UNREACHABLE)])
-def test_no_response_on_any_path_means_unreachable_after_timeout(silent_ms: int, expected: HealthState) -> None:
-    last_ms = NOW_MS - silent_ms
-    assert assess_state(PeerState(responded_ms=last_ms), SqlProbeState(responded_ms=last_ms)) is expected
-
-
 @pytest.mark.parametrize(
     "sign",
     [{"sql": SqlProbeState(persistent_responded_ms=NOW_MS)}, {"local_health": NodeHealth(last_receive_age_ms=0)}],
@@ -104,14 +92,6 @@ def test_response_on_one_path_prevents_unreachable(sign: dict[str, object]) -> N
     before = SqlProbeState(responded_ms=NOW_MS - 2000)
     assert assess_state(PeerState(), before) is HealthState.UNREACHABLE
     assert assess_peer(N1, 1, replace(make_evidence(PeerState(), before), **sign)).state is not HealthState.UNREACHABLE  # type: ignore[arg-type]
-
-
-def test_responsive_agent_with_unresponsive_server_means_hung() -> None:
-    assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS - TIMEOUTS.hang_timeout_ms)) is HealthState.HUNG
-    assert (
-        assess_state(leading(), SqlProbeState(responded_ms=NOW_MS - TIMEOUTS.hang_timeout_ms + 1))
-        is HealthState.HEALTHY
-    )
 
 
 def test_frozen_postmaster_is_hung_despite_fast_existing_sessions() -> None:
@@ -140,21 +120,6 @@ def test_slow_progress_means_overload_without_failover(slow: dict[str, object]) 
     status = assess(agent, crowded)  # type: ignore[arg-type]
     assert (status.state, status.rule) == (HealthState.OVERLOADED, "health.connection-overload")
     assert not status.requires_failover
-
-
-def test_idle_postmaster_that_accepts_no_connections_is_hung() -> None:
-    idle = leading(replace(HEALTHY, postmaster_busy_age_ms=TIMEOUTS.hang_timeout_ms))
-    assert assess_state(idle, SqlProbeState(responded_ms=NOW_MS - STUCK_MS)) is HealthState.HUNG
-
-
-@pytest.mark.parametrize(("silence_ms", "state"), [(15_000, HealthState.OVERLOADED), (16_000, HealthState.HUNG)])
-def test_one_slow_login_does_not_explain_a_frozen_postmaster_forever(silence_ms: int, state: HealthState) -> None:
-    assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS - silence_ms, latency_ms=800)) is state
-
-
-def test_high_latency_means_overload() -> None:
-    assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS, latency_ms=800)) is HealthState.OVERLOADED
-    assert assess_state(leading(replace(HEALTHY, local_heartbeat=HeartbeatStats(100, 600)))) is HealthState.OVERLOADED
 
 
 def stuck(**changes: object) -> NodeHealth:
@@ -395,3 +360,217 @@ def test_recent_refusal_shows_that_the_host_of_a_silent_agent_runs(refused_ago_m
     sql = SqlProbeState(responded_ms=NOW_MS - 2000, refused_ms=NOW_MS - refused_ago_ms)
     status = assess(PeerState(responded_ms=NOW_MS - 2000), sql)
     assert (status.state, status.rule) == (HealthState.UNREACHABLE, rule)
+
+
+AGE_MS = 100
+"""Age of the primary's report, which extends the times that can only have grown since."""
+HANG_MS = TIMEOUTS.hang_timeout_ms
+
+
+def reporting(sql: SqlProbeState = ALIVE, **health: Any) -> HealthEvidence:
+    return make_evidence(leading(replace(HEALTHY, **health), NOW_MS - AGE_MS), sql)
+
+
+def waiting(for_ms: int, **health: Any) -> HealthEvidence:
+    """Return the evidence of a commit that has been pending, and of WAL that has not advanced, ``for_ms`` by now."""
+    heartbeat = HeartbeatStats(pending_ms=for_ms - AGE_MS)
+    return reporting(**{"local_heartbeat": heartbeat, "wal_advance_age_ms": None, **health})
+
+
+def without_logins(for_ms: int, latency_ms: int | None = None, **health: Any) -> HealthEvidence:
+    return reporting(SqlProbeState(NOW_MS - for_ms, latency_ms=latency_ms), **health)
+
+
+def crowded(**health: Any) -> HealthEvidence:
+    quiet = {"local_heartbeat": HeartbeatStats(), "wal_advance_age_ms": None, "sessions": 9, "max_sessions": 9}
+    return without_logins(HANG_MS, **quiet | health)
+
+
+def stalled_disk(commit_ms: int = 9000, device_ms: int = 9000, probe_ms: int = 9000) -> HealthEvidence:
+    return waiting(min(commit_ms, 2000), disk_stalled_ms=device_ms, storage_probe_pending_ms=probe_ms - AGE_MS)
+
+
+def unconfirmed(for_ms: int, local_age_ms: int = AGE_MS) -> HealthEvidence:
+    quorum = HeartbeatStats(pending_ms=for_ms - AGE_MS)
+    return reporting(quorum_heartbeat=quorum, local_heartbeat=HeartbeatStats(local_age_ms - AGE_MS))
+
+
+def unwritable(for_ms: int) -> HealthEvidence:
+    sql = SqlProbeState(NOW_MS, unwritable_reason="is in recovery", unwritable_since_ms=NOW_MS - for_ms)
+    return make_evidence(peer(N1, status=ServerStatus.PRIMARY, rule=SERVING_RULE), sql)
+
+
+def silent(for_ms: int, sql: SqlProbeState, **changes: Any) -> HealthEvidence:
+    return make_evidence(PeerState(responded_ms=NOW_MS - for_ms), sql, **changes)
+
+
+def starting(for_ms: int, agent_delay_ms: int = 0, **changes: Any) -> HealthEvidence:
+    since_ms = NOW_MS - for_ms
+    agent = replace(peer(N1, status=ServerStatus.STOPPED), refused_ms=since_ms + agent_delay_ms)
+    return make_evidence(agent, SqlProbeState(), since_ms=since_ms, **changes)
+
+
+@cases(
+    "build, limit, below, reached, numbers",
+    {
+        "commit": (waiting, HANG_MS, "slow", "no-commit", [HANG_MS]),
+        "WAL": (lambda ms: waiting(9000, wal_advance_age_ms=ms - AGE_MS), HANG_MS, "slow", "no-commit", [9000]),
+        "idle processes": (lambda ms: waiting(2000, processes_stalled_ms=ms), 1500, "slow", "no-commit", [2000]),
+        "WAL writers": (lambda ms: waiting(ms, wal_waiters=3), 3000, "slow", "storage-stall", [3000, 3]),
+        "fsync": (
+            lambda ms: waiting(9000, storage_probe_ms=ms - AGE_MS),
+            3000,
+            "no-commit",
+            "storage-stall",
+            [9000, 3000],
+        ),
+        "device": (lambda ms: stalled_disk(device_ms=ms), 1500, "slow", "storage-stall", [2000, 9000, 1500]),
+        "probe": (lambda ms: stalled_disk(probe_ms=ms), 1500, "slow", "storage-stall", [2000, 1500, 9000]),
+        "pending commit": (waiting, 500, "responsive", "slow", [500]),
+        "commit latency": (
+            lambda ms: reporting(local_heartbeat=HeartbeatStats(0, ms)),
+            500,
+            "responsive",
+            "slow",
+            [500],
+        ),
+        "sessions": (
+            lambda count: reporting(sessions=count, max_sessions=1000),
+            950,
+            "responsive",
+            "slow",
+            [950, 1000],
+        ),
+        "login latency": (lambda ms: without_logins(0, ms), 500, "responsive", "slow", [500]),
+        "query latency": (
+            lambda ms: reporting(replace(ALIVE, persistent_latency_ms=ms)),
+            500,
+            "responsive",
+            "slow",
+            [500],
+        ),
+        "login": (without_logins, HANG_MS, "responsive", "no-connection", [HANG_MS]),
+        "login under load": (
+            lambda ms: without_logins(ms, 500),
+            HANG_MS,
+            "slow",
+            "connection-overload",
+            [HANG_MS, 500],
+        ),
+        "old slow login": (
+            lambda ms: without_logins(ms, 500),
+            11_000,
+            "connection-overload",
+            "no-connection",
+            [11_000],
+        ),
+        "busy postmaster": (
+            lambda ms: without_logins(9000, postmaster_busy_age_ms=ms - AGE_MS),
+            HANG_MS,
+            "connection-overload",
+            "no-connection",
+            [9000],
+        ),
+        "last commit": (
+            lambda ms: crowded(local_heartbeat=HeartbeatStats(ms - AGE_MS)),
+            HANG_MS,
+            "connection-overload",
+            "no-connection",
+            [HANG_MS],
+        ),
+        "last replayed commit": (
+            lambda ms: replace(crowded(), local_health=NodeHealth(local_heartbeat_age_ms=ms)),
+            HANG_MS,
+            "connection-overload",
+            "no-connection",
+            [HANG_MS],
+        ),
+        "confirmation": (unconfirmed, 3000, "responsive", "replication-stall", [3000]),
+        "local commit": (lambda ms: unconfirmed(9000, ms), 3000, "replication-stall", "responsive", []),
+        "not writable": (unwritable, HANG_MS, "responsive", "not-primary", [HANG_MS]),
+        "silence": (lambda ms: silent(ms + 100, SqlProbeState(NOW_MS - ms)), 1500, "responsive", "unreachable", [1500]),
+        "replication": (
+            lambda ms: silent(2000, SqlProbeState(NOW_MS - 2000), local_health=NodeHealth(last_receive_age_ms=ms)),
+            1500,
+            "responsive",
+            "unreachable",
+            [1500],
+        ),
+        "start": (starting, HANG_MS, "not-started", "process-gone", []),
+        "start after the agent": (lambda ms: starting(ms, 700), HANG_MS + 700, "not-started", "process-gone", []),
+        "start of a candidate": (
+            lambda ms: starting(ms, 700, is_candidate=True),
+            HANG_MS,
+            "not-started",
+            "process-gone",
+            [],
+        ),
+        "free space": (
+            lambda free: reporting(wal_space=replace(FULL, free_bytes=free)),
+            32 * 2**20,
+            "disk-full",
+            "responsive",
+            [],
+        ),
+    },
+)
+def test_rule_changes_exactly_at_its_limit(
+    build: Callable[[int], HealthEvidence], limit: int, below: str, reached: str, numbers: list[int]
+) -> None:
+    assert assess_peer(N1, 1, build(limit - 1)).rule == f"health.{below}"
+    status = assess_peer(N1, 1, build(limit))
+    assert (status.rule, list_numbers(status.reason)) == (f"health.{reached}", numbers)
+
+
+def upgrading(progress: str | None, goal_state: str = "upgrade") -> HealthEvidence:
+    return make_evidence(peer(N1, status=ServerStatus.STOPPED, goal_state=goal_state, progress=progress))
+
+
+@cases(
+    "evidence, rule, numbers",
+    {
+        "upgrade makes progress": (upgrading("copying"), "switchover", []),
+        "upgrade is stuck": (upgrading(None), "process-gone", []),
+        "other progress": (upgrading("copying", "lead"), "process-gone", []),
+        "outdated report of another directory": (
+            make_evidence(peer(recloned(N1), NOW_MS - FRESH_MS - 1)),
+            "responsive",
+            [],
+        ),
+        "had been running": (
+            replace(starting(100), agent=replace(starting(100).agent, seen_primary_ms=NOW_MS - 100)),
+            "process-gone",
+            [],
+        ),
+        "observer was stalled": (
+            make_evidence(polled(N1, LONG_AGO_MS), SqlProbeState(NOW_MS - 2000)),
+            "responsive",
+            [],
+        ),
+        "only the server refuses": (reporting(SqlProbeState(NOW_MS - 100, NOW_MS)), "responsive", []),
+        "refusal no later than an answer": (
+            make_evidence(PeerState(None, NOW_MS, NOW_MS), SqlProbeState(NOW_MS, NOW_MS)),
+            "responsive",
+            [],
+        ),
+        "candidate behind its barrier": (replace(unwritable(9000), is_candidate=True), "responsive", []),
+        "agent is correcting it": (replace(unwritable(9000), agent=leading()), "responsive", []),
+        "write error": (reporting(quorum_heartbeat=HeartbeatStats(error="Disk quota exceeded")), "disk-full", []),
+        "little space": (reporting(data_space=replace(FULL, free_bytes=5000 * 1024)), "disk-full", [5000]),
+        "login error": (reporting(login_error="error 7"), "errors", [7]),
+        "no session limit": (reporting(sessions=10), "responsive", []),
+        "no sessions measured": (reporting(max_sessions=1), "responsive", []),
+        "latency": (reporting(replace(ALIVE, latency_ms=5)), "responsive", [5]),
+        "replication": (replace(reporting(), local_health=NodeHealth(last_receive_age_ms=9)), "responsive", [9]),
+    },
+)
+def test_first_matching_rule_decides(evidence: HealthEvidence, rule: str, numbers: list[int]) -> None:
+    status = assess_peer(N1, 1, evidence)
+    assert (status.rule, list_numbers(status.reason)) == (f"health.{rule}", numbers)
+
+
+def test_own_measurements_have_no_age() -> None:
+    status = assess_own(ServerStatus.PRIMARY, health=replace(HEALTHY, local_heartbeat=HeartbeatStats(100, 2, 499)))
+    assert (status.rule, list_numbers(status.reason)) == ("health.running", [2])
+    assert [(item.age_ms, list_numbers(item.message)) for item in status.evidence_items] == [(0, [499]), (100, [3])]
+    assert assess_own(ServerStatus.PRIMARY, health=NodeHealth(HeartbeatStats(pending_ms=500))).rule == "health.slow"

@@ -5,20 +5,37 @@ from dataclasses import replace
 import pytest
 
 from holdfast.cluster.status import is_healthy
-from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.cluster_state import Region
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member, Region
 from holdfast.core.model.components import Component, ComponentKind, ProxyHost
 from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.ha.components import ProxyFacts, describe_components, list_components, list_new_proxy_hosts
 from holdfast.ha.failover_forecast import ClusterSnapshot
-from holdfast.ha.fault_tolerance import assess_tolerance
+from holdfast.ha.fault_tolerance import ClusterTolerance, assess_tolerance
 from holdfast.ha.health_checks import HealthCondition
-from tests.support.ha.builders import N1, N2, N3, at, make_state, report
+from holdfast.ha.quorum import FaultTolerance
+from tests.support.ha.builders import (
+    ASYNCHRONOUS,
+    DEGRADING,
+    N1,
+    N2,
+    N3,
+    N4,
+    N5,
+    any_of,
+    at,
+    make_larger_state,
+    make_state,
+    report,
+    with_zones,
+)
 from tests.support.ha.components import assess_voters
+from tests.support.ha.tables import cases, list_numbers
 
 HOSTS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
 ADDRESSES = {name: AgentAddress(f"https://{host}:8008", 5432) for name, host in HOSTS.items()}
@@ -231,3 +248,87 @@ def test_voter_is_not_blamed_for_the_etcd_member_of_a_host_that_is_down(
         Component(ComponentKind.DCS, "n3", "n3"),
     ]
     assert [finding.code for finding in describe_components(components)] == codes
+
+
+def assess(state: ClusterState, policy: Policy = DEFAULT_POLICY, silent: str = "") -> ClusterTolerance:
+    """Assess a cluster in which every node but the primary streams."""
+    members = {member.node: member for member in (N1, N2, N3, N4, N5)}
+    reports: dict[str, NodeReport | None] = {
+        name: report(members.get(name, Member(name, "00000000")), streaming=name in state.data_nodes)
+        for name in state.voters
+    }
+    if state.leader is not None:
+        reports["n1"] = report(N1, status=ServerStatus.PRIMARY, streaming=False)
+    return assess_voters(ClusterSnapshot(state, reports | dict.fromkeys(silent.split()), policy))
+
+
+PAIR = replace(make_larger_state(2, 1), voters=("n1", "n2", "w1"), witnesses=("w1",))
+REGION = make_state(1, EpochPhase.STANDBY)
+
+
+@cases(
+    "state, policy, silent, summary, size_limit",
+    {
+        "one node": (make_larger_state(1, 0), DEFAULT_POLICY, "", (False, 0), "one node"),
+        "strict pair": (PAIR, DEFAULT_POLICY, "", (False, 0), "both nodes"),
+        "strict pair without its witness": (PAIR, DEFAULT_POLICY, "w1", (False, 0), None),
+        "degrading pair": (PAIR, DEGRADING, "", (True, 1), None),
+        "three nodes": (make_state(), DEFAULT_POLICY, "", (True, 1), None),
+        "asynchronous": (make_larger_state(3, 0), ASYNCHRONOUS, "", (False, 2), None),
+        "one standby outside the zone": (
+            make_state().with_quorum(any_of(1, N3)),
+            with_zones("aab", DEGRADING),
+            "",
+            (True, 1),
+            None,
+        ),
+        "five nodes": (make_larger_state(5, 2), DEFAULT_POLICY, "", (True, 2), None),
+        "election": (make_state().open_epoch(), DEFAULT_POLICY, "", (False, 0), None),
+        "standby region": (REGION, DEFAULT_POLICY, "", (False, 2), None),
+        "stopped standby region": (REGION, DEFAULT_POLICY, "n1 n2 n3", (False, 0), None),
+    },
+)
+def test_tolerance_follows_from_the_size_and_the_policy(
+    state: ClusterState, policy: Policy, silent: str, summary: tuple[bool, int], size_limit: str | None
+) -> None:
+    tolerance = assess(state, policy, silent)
+    assert tolerance.summary == FaultTolerance(*summary)
+    assert tolerance.size_limit is None if size_limit is None else size_limit in str(tolerance.size_limit)
+
+
+def test_two_of_five_voters_are_no_majority() -> None:
+    (problem,) = assess(make_larger_state(5, 2), silent="n4 n5").hosts[0].problems
+    assert list_numbers(problem) == [2, 5, 3]
+
+
+def test_standby_that_could_not_follow_is_tolerated_if_commits_need_none(cluster: Cluster) -> None:
+    cluster.failures["n3"].append(make_failure(RehearsalKind.SERVER, "n2"))
+    snapshot, components = cluster.observe()
+    assert assess_tolerance(replace(snapshot, policy=DEGRADING), components).untolerated == ()
+
+
+@cases(
+    "name, url, host",
+    {
+        "address of a voter": ("e1", "https://10.0.0.2:2379", "n2"),
+        "named after another voter": ("n1", "https://10.0.0.2:2379", "n2"),
+        "second address of a voter": ("n1", "https://10.1.0.1:2379", "n1"),
+        "external": ("e1", "https://10.1.0.1:2379", "10.1.0.1"),
+        "loopback": ("n1", "https://127.0.0.1:2379", ""),
+    },
+)
+def test_etcd_member_belongs_to_the_host_of_its_client_url(name: str, url: str, host: str) -> None:
+    member = EtcdMember("1", name, (url,), peer_urls=("https://10.2.0.1:2380",))
+    failure = make_failure(RehearsalKind.DCS, name)
+    reports = {
+        "n1": report(N1, rehearsals=RehearsalReport((failure,), (member,))),
+        "n2": report(N2, rehearsals=RehearsalReport((), (EtcdMember("2", "removed"),)), dcs_connected=False),
+    }
+    components = [c for c in list_components(TOPOLOGY, reports, (), ()) if c.kind is ComponentKind.DCS]
+    assert components == [Component(ComponentKind.DCS, name, host, failure.error)]
+    assert f"host {host or name} " in next(describe_components(components)).message
+
+
+def test_cluster_without_any_proxy_has_an_alarm_that_names_no_host() -> None:
+    (finding,) = describe_components(list_components(TOPOLOGY, {}, (), ()))
+    assert finding == replace(HealthCondition.PROXY_UNAVAILABLE.describe(finding.detail), subject="proxy")

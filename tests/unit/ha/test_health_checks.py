@@ -2,16 +2,36 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from holdfast.core.config.policy import Policy
 from holdfast.core.config.thresholds import Thresholds
-from holdfast.core.model.cluster_state import LeaderConfiguration, Quorum
+from holdfast.core.model.cluster_state import EpochPhase, LeaderConfiguration, Quorum
 from holdfast.core.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.core.model.node_health import DiskSpace, NodeHealth
+from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.ha.health_checks import HealthChecks, HealthCondition
-from tests.support.ha.builders import BOTH, N1, N2, N3, TIMEOUTS, at, make_state, observation, peer, report
+from holdfast.ha.health_checks import HealthChecks, HealthCondition, measure_replay_lag_bytes
+from holdfast.ha.observation import PeerState
+from tests.support.ha.builders import (
+    BOTH,
+    N1,
+    N2,
+    N3,
+    NOW_MS,
+    TIMEOUTS,
+    any_of,
+    at,
+    make_state,
+    observation,
+    peer,
+    polled,
+    recloned,
+    report,
+)
+from tests.support.ha.tables import cases, list_numbers
 from tests.unit.ha.test_failover_forecast import HEALTHY, forecast_for
 
 RATE = 10**9
@@ -103,3 +123,145 @@ def test_forecast_names_alarm_and_counts_only_on_usable_standbys(code: str, cand
     failover = forecast_for({**HEALTHY, "n2": report(N2, findings=(finding,))}).on_primary_loss
     assert failover.candidate == candidate
     assert f"n2: {finding.message}" in failover.blockers
+
+
+def test_other_faults_of_the_server_raise_their_alarms() -> None:
+    sample = ServerSample(None, None, (("walwriter", 7),), "syntax error", ("de_DE",), ("app",))
+    raised = {"locale_missing": 0, "collation_version_mismatch": 0, "process_stopped": 6, "configuration_invalid": 6}
+    assert run_checks(lambda s: sample) == raised
+    assert run_checks(lambda s: ServerSample()) == {}
+
+
+def check_twice(
+    first: RecoveryState, second: RecoveryState, primary_lsn: int, elapsed_ms: int = 6000, **changes: Any
+) -> list[tuple[str, list[int]]]:
+    """Return the codes and numbers of the findings about the second sample. The primary writes nothing meanwhile."""
+    checks = HealthChecks(TIMEOUTS, Thresholds())
+    o = observation(**{"peers": {"n1": peer(N1, status=ServerStatus.PRIMARY, position=at(1, primary_lsn))}, **changes})
+    list(checks.check_server(NOW_MS, o, ServerSample(first)))
+    findings = checks.check_server(NOW_MS + elapsed_ms, o, ServerSample(second))
+    return [(finding.code, list_numbers(finding.detail)) for finding in findings]
+
+
+@cases(
+    "start, end, target, elapsed_ms, receipt, replay",
+    {
+        "catches up in 30 s": (100, 200, 700, 6000, [], []),
+        "takes longer": (100, 200, 701, 6000, [("wal_receive_lag", [501])], [("replay_backlog", [501, 30])]),
+        "takes hours": (100, 101, 2101, 6000, [("wal_receive_lag", [2000])], [("replay_backlog", [2000, 12_000])]),
+        "no progress": (100, 100, 101, 6000, [("wal_receive_stalled", [1])], [("replay_stalled", [1])]),
+        "not for the whole window": (100, 100, 101, 5999, [], []),
+        "nothing to do": (100, 100, 100, 6000, [], []),
+        "restarted": (100, 99, 700, 6000, [], []),
+    },
+)
+def test_alarm_depends_on_the_time_to_catch_up(
+    start: int, end: int, target: int, elapsed_ms: int, receipt: object, replay: object
+) -> None:
+    assert check_twice(RecoveryState(start, start), RecoveryState(end, end), target, elapsed_ms) == receipt
+    assert check_twice(RecoveryState(target, start), RecoveryState(target, end), target, elapsed_ms) == replay
+
+
+@pytest.mark.parametrize(("limit_bytes", "expected"), [(10, []), (9, [("wal_receive_lag", [10])])])
+def test_any_lag_beyond_the_failover_limit_counts_if_asynchronous(limit_bytes: int, expected: object) -> None:
+    changes = {
+        "cluster_state": make_state().with_quorum(any_of(0, N2)),
+        "policy": Policy(max_failover_lag_bytes=limit_bytes),
+    }
+    assert check_twice(RecoveryState(0, 0), RecoveryState(10**6, 10**6), 10**6 + 10, 6000, **changes) == expected
+
+
+REGION = make_state(1, EpochPhase.STANDBY)
+
+
+@cases(
+    "changes, lag_bytes",
+    {
+        "relay": ({"cluster_state": REGION, "peers": {"n1": peer(N1, position=at(1, 900))}}, 100),
+        "relay does not stream": ({"cluster_state": REGION, "peers": {"n1": peer(N1, streaming=False)}}, None),
+        "stopped primary": ({"peers": {"n1": peer(N1, status=ServerStatus.STOPPED)}}, None),
+        "unknown position": ({"peers": {"n1": peer(N1, status=ServerStatus.PRIMARY, position=None)}}, None),
+        "no report": ({"peers": {"n1": PeerState()}}, None),
+        "election": ({"cluster_state": make_state().open_epoch()}, None),
+        "no cluster state": ({"cluster_state": None}, None),
+    },
+)
+def test_receipt_is_compared_only_with_an_upstream_that_can_send(
+    changes: dict[str, Any], lag_bytes: int | None
+) -> None:
+    findings = check_twice(RecoveryState(0, 0), RecoveryState(0, 0), 500, 6000, **changes)
+    assert findings == ([] if lag_bytes is None else [("wal_receive_stalled", [lag_bytes])])
+
+
+def test_alarm_quotes_the_logged_error() -> None:
+    checks = HealthChecks(TIMEOUTS, Thresholds())
+    sample = ServerSample(archiver=ArchiverState("1", 1, 0, True))
+    assert not list(checks.check_server(0, observation(), sample))
+    (plain,) = checks.check_server(6000, observation(), sample)
+    (quoting,) = checks.check_server(6000, observation(), replace(sample, archiver_error="exit code 7"))
+    assert (list_numbers(plain.detail), list_numbers(quoting.detail)) == ([1, 1], [1, 1, 7])
+    assert "None" not in plain.detail
+
+
+def test_condition_is_pending_from_its_first_occurrence() -> None:
+    checks = HealthChecks(TIMEOUTS, Thresholds())
+    results = [checks.has_pending_condition]
+    for error in ("refused", None):
+        list(checks.check_dcs(NOW_MS, error))
+        results.append(checks.has_pending_condition)
+    assert results == [False, True, False]
+
+
+FULL_BYTES = Thresholds().disk_full_bytes
+FULL = DiskSpace(FULL_BYTES - 1, 10**9, "a")
+
+
+@cases(
+    "changes, health, expected",
+    {
+        "healthy": ({}, NodeHealth(data_space=replace(FULL, free_bytes=FULL_BYTES)), []),
+        "silent voter": (
+            {"peers": {"n3": PeerState(), "n4": PeerState()}},
+            NodeHealth(),
+            [("peer_unreachable", ("n3",))],
+        ),
+        "no cluster state": (
+            {"peers": {"n3": PeerState()}, "cluster_state": None, "is_wal_verified": False},
+            NodeHealth(),
+            [],
+        ),
+        "unverified": ({"is_wal_verified": False}, NodeHealth(), [("wal_unverified", ())]),
+        "unverified, not relied on": ({"is_wal_verified": False, "member": recloned(N2)}, NodeHealth(), []),
+        "standby ahead": ({"standbys_ahead": ("n3",)}, NodeHealth(), [("standby_ahead", ())]),
+        "one full file system": ({}, NodeHealth(data_space=FULL, wal_space=FULL), [("disk_full", ("data",))]),
+        "slow probe": ({}, NodeHealth(storage_probe_pending_ms=5999), []),
+        "slow host": ({"is_wal_verified": False}, NodeHealth(storage_probe_pending_ms=11_999, slowdown=2), []),
+    },
+)
+def test_agent_check_reports_lasting_conditions(changes: dict[str, Any], health: NodeHealth, expected: object) -> None:
+    checks = HealthChecks(TIMEOUTS, Thresholds())
+    list(checks.check_agent(0, observation(now_ms=1, **changes), health))
+    assert [(f.code, f.objects) for f in checks.check_agent(6000, observation(**changes), health)] == expected
+
+
+def relaying(lag_bytes: int | None) -> dict[str, Any]:
+    region = RegionHealth(RegionRole.STANDBY, "home", 1, True, lag_bytes=lag_bytes)
+    return {"cluster_state": REGION, "peers": {"n1": polled(N1, position=at(1, 130), region=region)}}
+
+
+@cases(
+    "changes, lag_bytes",
+    {
+        "behind": ({"peers": {"n1": polled(N1, position=at(1, 130))}}, 30),
+        "newer sample": ({"peers": {"n1": polled(N1, position=at(1, 90))}}, 0),
+        "failed poll": ({"peers": {"n1": peer(N1)}}, None),
+        "no report": ({"peers": {"n1": PeerState()}}, None),
+        "unknown position": ({"peers": {"n1": polled(N1, position=None)}}, None),
+        "no cluster state": ({"cluster_state": None}, None),
+        "behind a relay": (relaying(5), 35),
+        "unknown lag of the relay": (relaying(None), None),
+        "relay without a measurement": ({"cluster_state": REGION, "peers": {"n1": polled(N1)}}, None),
+    },
+)
+def test_replay_lag_is_measured_against_the_primary(changes: dict[str, Any], lag_bytes: int | None) -> None:
+    assert measure_replay_lag_bytes(observation(**changes), report(N2)) == lag_bytes

@@ -17,7 +17,7 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.isolation import FencingRecord, IsolationRecord, NetworkFenceRecord
 from holdfast.core.model.lsn import TimelineSwitch
-from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
+from holdfast.core.model.server_view import Replica, ServerStatus
 from holdfast.ha.isolation import (
     AccessLevel,
     FencingAction,
@@ -37,6 +37,7 @@ from tests.support.ha.builders import (
     N3,
     NOW_MS,
     PAUSED,
+    STOPPED,
     TIMEOUTS,
     at,
     make_state,
@@ -48,7 +49,6 @@ from tests.support.ha.builders import (
 )
 from tests.support.ha.tables import cases
 
-STOPPED = ServerView(ServerStatus.STOPPED)
 WITHOUT_N1 = Quorum(frozenset({N3}), 1)
 
 

@@ -1,4 +1,4 @@
-"""Plans of ``holdfast failover``, the rules that apply to a forced epoch, and the choice of etcd members."""
+"""Plans of ``holdfast failover``, and the rules that apply to a forced epoch."""
 
 from dataclasses import replace
 from typing import Any
@@ -20,7 +20,6 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import StopPostgres
-from holdfast.ha.dcs_members import select_new_members
 from holdfast.ha.election import find_best_candidate, prevote_passes
 from holdfast.ha.manual_failover import (
     FailoverPlan,
@@ -222,13 +221,6 @@ def test_operator_must_choose_between_independently_forced_nodes() -> None:
 def test_risks_stay_the_same_while_another_standby_streams() -> None:
     standbys = [replace(AHEAD, position=at(1, lsn), streaming=True) for lsn in (200, 300)]
     assert len({force(SERVING, BEHIND, standby, to="n2").risks for standby in standbys}) == 1
-
-
-def test_etcd_is_filled_to_three_or_five_members_from_unused_zones() -> None:
-    policy = Policy.model_validate({"nodes": {"a": {"zone": "x"}, "c": {"zone": "x"}, "d": {"zone": "y"}}})
-    assert select_new_members("abcd", "ab", "cde", policy) == ["d"]
-    assert select_new_members("abcd", "abc", "d", policy) == []
-    assert select_new_members("abcde", "abc", "de", policy) == ["d", "e"]
 
 
 def test_running_primary_that_is_not_chosen_is_a_stated_risk() -> None:

@@ -1,11 +1,13 @@
 """Requests to add, remove and reinitialize nodes, and the behavior of a node that is not a member."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import (
+    NO_QUORUM,
     ClusterState,
     EpochPhase,
     Member,
@@ -15,6 +17,7 @@ from holdfast.core.model.cluster_state import (
     Quorum,
     Region,
 )
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus
 from holdfast.ha import actions as a
 from holdfast.ha.cloning import plan_staging
@@ -28,28 +31,37 @@ from holdfast.ha.membership import (
     plan_node_change,
     validate_policy_change,
 )
-from holdfast.ha.observation import Observation
+from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.restart_order import has_regained_quorum_place
 from holdfast.ha.state_table import decide
 from holdfast.ha.switchover import select_switchover_target
 from holdfast.ha.sync_standbys import plan_membership_change
 from tests.support.ha.builders import (
     BOTH,
+    DEGRADING,
     N1,
     N2,
     N3,
+    N4,
+    N5,
+    NOW_MS,
+    TIMEOUTS,
+    any_of,
     at,
+    make_larger_state,
     make_state,
     observation,
     participant,
     peer,
     primary,
+    recloned,
     report,
     streaming,
+    unpromotable,
 )
+from tests.support.ha.tables import cases, list_names
 
 ADD, REMOVE, REINIT = NodeOperation
-N4 = Member("n4", "00000004")
 THREE = make_state()
 FOUR = replace(THREE, voters=("n1", "n2", "n3", "n4")).with_quorum(Quorum(frozenset({N2, N3, N4}), 2))
 
@@ -174,12 +186,9 @@ def test_reinit_waits_for_removal_from_the_quorum_and_for_a_running_primary() ->
     shrunk, peers = state.with_quorum(Quorum(frozenset({N3}), 1)), {"n1": peer(N1, status=ServerStatus.PRIMARY)}
     assert decide(observation(cluster_state=state, peers=peers)).rule.id == "follow.steady"
     assert decide(observation(cluster_state=shrunk)).rule.id == "follow.steady"
-    assert plan_staging(observation(cluster_state=state, peers=peers)) == ()
     o = observation(cluster_state=shrunk, peers=peers)
     assert (decide(o).rule.id, plan_staging(o)) == ("follow.steady", (a.StageClone(N1),))
     assert decide(replace(o, has_staged_clone=True)).rule.id == "membership.stop"
-    failed = replace(o, reinit_failed_ms=o.now_ms - o.timeouts.hang_timeout_ms)
-    assert (plan_staging(failed), plan_staging(replace(failed, peers={}))) == ((a.CancelReinit(),), ())
 
 
 def test_rebuild_uses_the_newest_voters_that_an_agent_remembers() -> None:
@@ -200,7 +209,8 @@ STANDBY_REGION = FOUR.demote_region(Region(0, 1, "home", "home-id", ()))
 def test_relay_is_replaced_before_it_is_removed_or_reinitialized(operation: NodeOperation) -> None:
     peers = {m.node: peer(m, goal_state="follow_relay", position=at(1, 100 + (m == N3))) for m in (N2, N3, N4)}
     o = observation(N1, cluster_state=STANDBY_REGION, peers=peers)
-    assert plan_node_change(o, STANDBY_REGION, operation, "n1", is_witness=False).relay == N3
+    plan = plan_node_change(o, STANDBY_REGION, operation, "n1", is_witness=False)
+    assert (plan.relay, plan.change and plan.change.operation, "quorum" in str(plan.steps)) == (N3, operation, False)
     assert plan_node_change(o, STANDBY_REGION, operation, "n2", is_witness=False).relay is None
     with pytest.raises(ChangeRefusedError, match="no other node can replace it"):
         plan_node_change(replace(o, peers={}), STANDBY_REGION, operation, "n1", is_witness=False)
@@ -217,3 +227,108 @@ def test_witness_of_standby_region_changes_nothing() -> None:
     state = replace(STANDBY_REGION, voters=("a-witness", *FOUR.voters), witnesses=("a-witness",))
     o = observation(None, node="a-witness", server=ABSENT_SERVER, cluster_state=state, suspected_since_ms=0)
     assert (decision := coordinate(o)) is None or not decision.actions
+
+
+SILENCE_MS = TIMEOUTS.unreachable_timeout_ms
+FIVE = make_larger_state(5, 2)
+WITNESSED = replace(THREE, voters=("n1", "n2", "n3", "w1"), witnesses=("w1",))
+GROWING = replace(make_larger_state(2, 0).with_quorum(NO_QUORUM), may_serve_alone=True)
+WAITING = (Finding("not_a_member", Severity.ALARM, ""),)
+W1 = Member("w1", "00000000")
+
+
+def with_n4(state: ClusterState, n4: PeerState) -> Observation:
+    o = on_primary(state, N2, N3)
+    return replace(o, peers={**o.peers, "n4": n4})
+
+
+def with_witness(*running: Member, **changes: Any) -> Observation:
+    o = on_primary(WITNESSED, *running, **changes)
+    return replace(o, peers={**o.peers, "w1": peer(W1)})
+
+
+@cases(
+    "o, operation, node, fact",
+    {
+        "new node": (with_n4(THREE, peer(N4, NOW_MS - SILENCE_MS, findings=WAITING)), ADD, "n4", None),
+        "silent": (with_n4(THREE, peer(N4, NOW_MS - SILENCE_MS - 1, findings=WAITING)), ADD, "n4", "no agent"),
+        "never answered": (with_n4(THREE, PeerState()), ADD, "n4", "no agent"),
+        "not waiting": (with_n4(THREE, peer(N4)), ADD, "n4", "waits to be added"),
+        "enough voters run": (on_primary(FIVE, N2, N3, N4, N5), REMOVE, "n5", None),
+        "a majority would survive": (
+            on_primary(replace(FIVE, voters=(*FIVE.voters, "n6")), N2, N3, N4, N5),
+            REMOVE,
+            "n5",
+            None,
+        ),
+        "it would not": (on_primary(FIVE, N2, N3, N5), REMOVE, "n5", "start or remove n4"),
+        "failed node gives no vote": (on_primary(FIVE, N2, N3), REMOVE, "n5", None),
+        "strict pair": (with_witness(N2, N3), REMOVE, "n3", "node add`, or set durability=degrading"),
+        "degrading pair": (with_witness(N2, N3, policy=DEGRADING), REMOVE, "n3", None),
+        "one promotable": (
+            with_witness(N2, N3, policy=unpromotable("n2", policy=DEGRADING)),
+            REMOVE,
+            "n3",
+            "node add`$",
+        ),
+        "one standby confirms": (on_primary(THREE, N2, N3), REINIT, "n3", None),
+        "too few confirm": (on_primary(FIVE, N2, N3), REINIT, "n3", "only n2"),
+        "addition is undone": (on_primary(GROWING, N2), REMOVE, "n2", None),
+        "addition is relied on": (on_primary(GROWING.with_quorum(any_of(0, N2)), N2), REMOVE, "n2", "3 voters"),
+        "pair has grown": (on_primary(replace(GROWING, may_serve_alone=False), N2), REMOVE, "n2", "3 voters"),
+        "pending addition": (on_primary(THREE.with_node_change(NodeChange(ADD, "n4"))), REINIT, "n2", "node remove n4"),
+        "pending removal": (on_primary(FOUR.with_node_change(NodeChange(REMOVE, "n4"))), REINIT, "n2", "node add n4"),
+    },
+)
+def test_request_is_accepted_only_if_the_cluster_can_bear_it(
+    o: Observation, operation: NodeOperation, node: str, fact: str | None
+) -> None:
+    if fact is None:
+        assert request(o, operation, node) == NodeChange(
+            operation, node, N3.incarnation if operation is REINIT else None
+        )
+    else:
+        with pytest.raises(ChangeRefusedError, match=fact):
+            request(o, operation, node)
+
+
+@pytest.mark.parametrize(("operation", "node", "fact"), [(ADD, "n2", "already"), (REMOVE, "n9", "not")])
+def test_needless_request_keeps_the_pending_change(operation: NodeOperation, node: str, fact: str) -> None:
+    state = FOUR.with_node_change(NodeChange(REMOVE, "n4"))
+    plan = plan_node_change(on_primary(state), state, operation, node, is_witness=False)
+    assert (plan.change, fact in plan.summary) == (state.node_change, True)
+
+
+@cases(
+    "member, is_witness, steps",
+    {
+        "witness": (None, True, ["n4"]),
+        "empty node": (None, False, ["n4", "n4", "n1", "n4"]),
+        "node with data": (N4, False, ["n4", "n4", "", "n4"]),
+    },
+)
+def test_only_a_node_without_data_is_said_to_clone_the_primary(
+    member: Member | None, is_witness: bool, steps: list[str]
+) -> None:
+    o = with_n4(THREE, PeerState(replace(report(N4, findings=WAITING), member=member), NOW_MS))
+    plan = plan_node_change(o, THREE, ADD, "n4", is_witness=is_witness)
+    assert ([list_names(step) for step in plan.steps], "witness" in plan.summary) == (steps, is_witness)
+
+
+@cases(
+    "n4, is_complete",
+    {
+        "new data directory": (peer(recloned(N4)), True),
+        "old one": (peer(N4), False),
+        "none": (PeerState(replace(report(N4), member=None), NOW_MS), False),
+        "silent": (PeerState(), False),
+    },
+)
+def test_reinit_completes_with_a_new_data_directory(n4: PeerState, is_complete: bool) -> None:
+    state = FOUR.with_node_change(NodeChange(REINIT, "n4", N4.incarnation))
+    assert plan_completion(with_n4(state, n4), state) == ((a.CompleteNodeChange(),) if is_complete else ())
+
+
+def test_unchanged_entries_of_members_count_in_a_policy_change() -> None:
+    before = unpromotable("n2", policy=DEGRADING)
+    assert validate_policy_change(before, before.with_changes({"durability": "strict"}), THREE)

@@ -5,14 +5,30 @@ from dataclasses import replace
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy, PromotionMode
-from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import HealthState, NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.ha.failover_blockers import FailoverBlocker
+from holdfast.ha.failover_blockers import FailoverBlocker, is_rebuilding
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
 from holdfast.ha.state_table import GoalState, ObservedState
-from tests.support.ha.builders import BARRIER, BOTH, N1, N2, N3, at, make_health, make_initial_state, make_state, report
+from tests.support.ha.builders import (
+    BARRIER,
+    BOTH,
+    N1,
+    N2,
+    N3,
+    PAUSED,
+    any_of,
+    at,
+    make_health,
+    make_initial_state,
+    make_larger_state,
+    make_state,
+    report,
+)
+from tests.support.ha.tables import cases, list_names
 
 LOST = make_health(HealthState.UNREACHABLE)
 
@@ -199,3 +215,50 @@ def test_blocked_failover_advises_waiting_only_if_the_rebuilt_node_can_end_it() 
     participant = find_blocker({"n2": rebuilding(N2), "n3": STANDBYS["n3"]})
     assert participant is not None
     assert "n2 is being rewound or cloned; restart with its existing data: n1 (" in str(participant)
+
+
+ELECTING = make_state(2, EpochPhase.ELECTING)
+RESTARTED = report(N1, status=ServerStatus.STOPPED, streaming=False, is_wal_verified=False)
+UNSUSPECTING: dict[str, NodeReport | None] = {
+    "n2": report(N2, health_status=make_health(HealthState.HEALTHY)),
+    "n3": None,
+}
+
+
+@cases(
+    "reports, state, message, hint",
+    {
+        "verified primary restarts": (
+            {**UNSUSPECTING, "n1": replace(RESTARTED, is_wal_verified=True), "n2": None},
+            make_state(),
+            None,
+            None,
+        ),
+        "unverified primary waits": ({**UNSUSPECTING, "n1": RESTARTED, "n2": report(N2)}, make_state(), "n1 n3", "n3"),
+        "healthy by all reports": (UNSUSPECTING, make_state(), None, None),
+        "all standbys are needed": ({"n2": report(N2)}, ELECTING, "n1 n2 n3 n1 n3", "n1 n3"),
+        "no standby would do": ({}, ELECTING.with_quorum(NO_QUORUM), "n1 n1", "n1"),
+        "only the primary would do": ({}, ELECTING.with_quorum(any_of(0, N2)), "n1 n1 n2", "n1"),
+        "first primary is silent": ({"n2": report(N2)}, make_initial_state(), "n1", "n1"),
+        "only standby is silent": ({"n1": leading()}, make_larger_state(2, 1), "n2 n2", "n2"),
+    },
+)
+def test_blocker_names_the_nodes_that_matter(
+    reports: dict[str, NodeReport | None], state: ClusterState, message: str | None, hint: str | None
+) -> None:
+    blocker = find_blocker(reports, state)
+    assert (blocker and (list_names(blocker.message), list_names(blocker.hint))) == (message and (message, hint))
+
+
+def test_pause_names_the_failed_candidate() -> None:
+    assert list_names(find_blocker({}, ELECTING.with_candidate(N2), PAUSED)) == "n2"
+
+
+@pytest.mark.parametrize(("severity", "is_waited_for"), [(Severity.WARNING, True), (Severity.ALARM, False)])
+def test_only_an_alarm_stands_in_the_way_of_a_rebuild(severity: Severity, is_waited_for: bool) -> None:
+    assert is_rebuilding(report(N2, goal_state="rejoin", findings=(Finding("x", severity, ""),))) is is_waited_for
+
+
+@pytest.mark.parametrize(("other", "fact"), [(rebuilding(N3), "n3 is being"), (without_data(N3), "n3 cannot follow")])
+def test_node_outside_the_quorum_is_listed_as_a_possible_follower(other: NodeReport, fact: str) -> None:
+    assert fact in str(find_blocker({"n2": report(N2), "n3": other}, ELECTING.with_quorum(any_of(1, N2))))

@@ -7,6 +7,7 @@ import pytest
 
 from holdfast.agent.region import merge_report
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
@@ -19,6 +20,7 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import (
     RegionOperation,
     RegionReport,
@@ -27,18 +29,31 @@ from holdfast.core.model.region import (
     RemoteView,
     build_standby_state,
 )
-from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream
 from holdfast.ha import actions as a
 from holdfast.ha import region as rules
 from holdfast.ha.election import coordinate, find_best_candidate
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
-from holdfast.ha.region_requests import plan_request, select_switchover_node
+from holdfast.ha.region_requests import (
+    find_archive_blocker,
+    find_candidate_blocker,
+    find_relay_position,
+    plan_request,
+    select_switchover_node,
+)
 from holdfast.ha.state_table import GoalState, decide
+from holdfast.ha.sync_standbys import CATCH_UP_BYTES
 from tests.support.ha.builders import (
+    DEGRADING,
+    FRESH_MS,
     N1,
     N2,
     N3,
     NOW_MS,
+    PAUSED,
+    STOPPED,
+    TIMEOUTS,
+    any_of,
     at,
     make_state,
     observation,
@@ -47,14 +62,14 @@ from tests.support.ha.builders import (
     primary,
     report,
     standby,
+    unpromotable,
 )
+from tests.support.ha.tables import cases, list_numbers
 
 NODES = ("n1", "n2", "n3")
 PROXIES = ("p1:6432", "p2:6432")
 URLS = tuple(f"http://{name}" for name in NODES)
 FINAL = at(1, 200)
-STOPPED = ServerView(ServerStatus.STOPPED)
-PAUSED = DEFAULT_POLICY.model_copy(update={"paused": True})
 HOME_REGION = Region(1, 1, "dr", "dr-id", URLS)
 HOME = replace(make_state(), cluster="home", region=HOME_REGION)
 DR_REGION = Region(0, 1, "home", "id", URLS)
@@ -430,3 +445,309 @@ def test_pairing_is_idempotent_and_exclusive() -> None:
     for o in (relay(), leader(cluster_state=SWITCHING)):
         with pytest.raises(HoldfastError, match="not the primary region"):
             request(o, "remove")
+
+
+def test_term_of_this_region_is_no_replacement_and_no_demotion() -> None:
+    assert not rules.is_replaced(leader(remote=view(HOME)))
+    assert rules.find_final_position(replace(DR_REGION, term=2), view(DEMOTED)) is None
+
+
+def test_relay_keeps_its_upstream_during_a_switchover() -> None:
+    connecting = replace(standby(1, 100, PROXIES[1]), streaming=False)
+    assert select_upstream(view(HOME), connecting) == PROXIES[0]
+    assert select_upstream(view(SWITCHING), connecting) == PROXIES[1]
+    complete = view(remote_report(DEMOTED, "n2"), remote_report(DEMOTED, "n3"))
+    assert select_upstream(complete, replace(connecting, upstream_host="remote-n3:5432")) == "remote-n3:5432"
+    upstream = rules.select_relay_upstream(DR_REGION, None, standby(1, 100, "[::1]:6432"), (), 0)
+    assert upstream == Upstream("region home", "::1", 6432, is_remote=True)
+
+
+FOREIGN = replace(standby(1, 100), promoted_externally=True)
+NO_POSITION = ServerView(ServerStatus.STANDBY)
+
+
+@cases(
+    "changes, is_following",
+    {
+        "streams": ({}, True),
+        "unknown history": ({"remote": None}, True),
+        "diverged": ({"server": standby(1, 101), "remote": view(PROMOTED)}, False),
+        "stopped": ({"server": STOPPED, "stopped_end_of_wal": FINAL}, False),
+        "unknown position": ({"server": NO_POSITION}, None),
+        "starting": ({"server": ServerView(ServerStatus.STARTING, FINAL)}, None),
+    },
+)
+def test_relay_serves_wal_only_while_it_follows(changes: dict[str, Any], is_following: bool | None) -> None:
+    o = relay(peers={}, **changes)
+    assert [node.is_following for node in rules.list_nodes(o, DR)] == ([] if is_following is None else [is_following])
+    assert find_relay_position(o, DR) == (at(1, 100) if is_following else None)
+
+
+def test_node_with_foreign_wal_has_diverged_and_is_no_candidate() -> None:
+    o = relay(server=FOREIGN, peers={})
+    assert (rules.is_on_remote_history(o), rules.list_nodes(o, DR)) == (False, [])
+
+
+def beside_relay(age_ms: int = 0, **changes: Any) -> Observation:
+    peers = {"n1": peer(N1, NOW_MS - age_ms, **{"goal_state": "relay", **changes})}
+    return observation(N2, cluster_state=DR, peers=peers, remote=view(HOME))
+
+
+@cases(
+    "o, is_following, is_failed, takes_over",
+    {
+        "follows": (beside_relay(FRESH_MS), True, False, False),
+        "silent": (beside_relay(FRESH_MS + 1), False, True, True),
+        "stopped": (beside_relay(status=ServerStatus.STOPPED), False, True, False),
+        "diverged": (beside_relay(goal_state="region_diverged"), False, False, False),
+        "foreign WAL": (beside_relay(goal_state="region_diverged", observed_state="foreign-wal"), False, True, False),
+    },
+)
+def test_other_nodes_assess_the_relay_by_its_report(
+    o: Observation, is_following: bool, is_failed: bool, takes_over: bool
+) -> None:
+    assert find_relay_position(o, DR) == (at(1, 100) if is_following else None)
+    assert (rules.is_relay_failed(o, DR), rules.acts_for_relay(o, DR)) == (is_failed, takes_over)
+
+
+def test_relay_acts_whatever_its_name_and_does_not_suspect_itself() -> None:
+    state = DR.with_relay(N2, 1, DR_REGION)
+    assert rules.acts_for_relay(replace(beside_relay(), cluster_state=state), state)
+    assert not rules.is_relay_failed(beside_relay(), state)
+
+
+@cases(
+    "member, voters, down_ms, relay_member",
+    {
+        "may be slow": (None, NODES, TIMEOUTS.rejoin_timeout_ms - 1, None),
+        "gone": (None, NODES, TIMEOUTS.rejoin_timeout_ms, Member("n2", "00000000")),
+        "removed": (N2, NODES[1:], TIMEOUTS.leader_restart_grace_ms, N2),
+    },
+)
+def test_node_without_wal_becomes_the_relay_only_if_that_is_gone(
+    member: Member | None, voters: tuple[str, ...], down_ms: int, relay_member: Member | None
+) -> None:
+    o = observation(
+        member, cluster_state=replace(DR, voters=voters), server=STOPPED, suspected_since_ms=NOW_MS - down_ms
+    )
+    new = get_change(o)
+    assert (new and new.committed.leader) == relay_member
+
+
+@cases(
+    "timeline, followed, is_listed, is_eligible",
+    {
+        "followed": (2, 2, False, True),
+        "own, abandoned": (3, 2, False, False),
+        "own, but of a failed candidate": (3, 2, True, True),
+        "own, earlier": (1, 2, False, True),
+        "own, after another own": (5, 3, False, True),
+        "later one of the other region": (4, 3, False, True),
+    },
+)
+def test_participant_on_an_abandoned_timeline_is_not_elected(
+    timeline: int, followed: int, is_listed: bool, is_eligible: bool
+) -> None:
+    committed = LeaderConfiguration(N1, followed, any_of(1, N3 if is_listed else N2))
+    state = REJOINED.promote_region(replace(HOME_REGION, term=5), 7, committed)
+    assert rules.may_be_elected(state, participant(N3, 7, timeline, 100)) is is_eligible
+
+
+MOVED = with_region(HOME, peer_urls=("http://old",))
+INCOMPLETE = replace(view(DR), region=RemoteRegion(DR, (record(N1),)))
+
+
+@cases(
+    "o, urls",
+    {
+        "changed": (leader(cluster_state=MOVED), URLS),
+        "unchanged": (leader(), None),
+        "incomplete": (leader(remote=INCOMPLETE), None),
+        "on a standby": (observation(cluster_state=MOVED, remote=view(DR)), None),
+        "during a switchover": (leader(cluster_state=MOVED.with_switchover_target("n2"), progress_ms=NOW_MS), None),
+    },
+)
+def test_primary_stores_the_addresses_of_the_other_region(o: Observation, urls: tuple[str, ...] | None) -> None:
+    new = get_change(o)
+    assert (new and get_region(new).peer_urls) == urls
+
+
+@cases(
+    "server, timeline",
+    {
+        "has followed": (standby(2, 150, PROXIES[0]), 2),
+        "diverged": (standby(3, 150), 1),
+        "starting": (ServerView(ServerStatus.STARTING, at(2, 150)), 1),
+    },
+)
+def test_relay_stores_the_term_and_the_timeline_that_it_follows(server: ServerView, timeline: int) -> None:
+    new = get_change(relay(cluster_state=DEMOTED, server=server, remote=view(PROMOTED)))
+    assert new is not None
+    assert (new.committed.epoch, new.region) == (timeline, replace(HOME_REGION, term=4))
+
+
+@cases(
+    "own, others, policy, expected",
+    {
+        "polls": (200, followers(199, answered_ms=NOW_MS - 10), DEFAULT_POLICY, [a.PollPeers]),
+        "has just polled": (200, followers(199, answered_ms=NOW_MS - 9), DEFAULT_POLICY, []),
+        "lacks WAL itself": (199, followers(199, answered_ms=NOW_MS - 10), DEFAULT_POLICY, []),
+        "alone": (200, followers(199, streaming=False), DEFAULT_POLICY, []),
+        "alone, degrading": (200, followers(199, streaming=False), DEGRADING, [a.UpdateRegion]),
+        "others catch up, degrading": (200, followers(199), DEGRADING, []),
+        "no candidate": (200, {}, unpromotable("n1"), []),
+    },
+)
+def test_switchover_waits_for_standbys_that_are_about_to_catch_up(
+    own: int, others: object, policy: Policy, expected: list[type]
+) -> None:
+    actions = rules.complete_switchover(relay(own, remote=view(DEMOTED), peers=others, policy=policy), DR)
+    assert [type(action) for action in actions] == expected
+
+
+def test_promotion_without_the_other_region_opens_the_next_own_epoch_and_ends_the_permission_to_rewind() -> None:
+    state = DR.with_relay(N1, 2, replace(DR_REGION, may_rewind=True))
+    o = relay(cluster_state=state, server=standby(2, 100), peers={}, remote=None, policy=DEGRADING)
+    new = request(o, "promote", fencing="forced")
+    assert new is not None
+    assert (new.epoch, new.region) == (4, replace(DR_REGION, term=4))
+
+
+def test_streaming_standby_does_not_outrank_one_with_more_wal() -> None:
+    peers = {"n2": followers(100)["n2"], "n3": followers(300, streaming=False)["n3"]}
+    candidate, _ = rules.select_candidate(relay(server=standby(1, 100), peers=peers), DR)
+    assert (candidate and candidate.member) == N3
+
+
+@cases(
+    "policy, lsn, relay_position, is_blocked",
+    {
+        "relay is the candidate": (DEFAULT_POLICY, 100, FINAL, False),
+        "candidate is behind": (unpromotable("n1"), 199, FINAL, True),
+        "candidate has caught up": (unpromotable("n1"), 200, FINAL, False),
+        "relay serves nothing": (unpromotable("n1"), 199, None, False),
+        "no candidate": (unpromotable(*NODES), 199, FINAL, False),
+    },
+)
+def test_promotion_does_not_discard_wal_of_the_relay(
+    policy: Policy, lsn: int, relay_position: WalPosition | None, is_blocked: bool
+) -> None:
+    blocker = find_candidate_blocker(relay(policy=policy, peers=followers(lsn)), DR, relay_position)
+    assert (blocker is not None) is is_blocked
+
+
+EXHAUSTED = ArchiveFallbackReport(FallbackState.EXHAUSTED, check_age_ms=999)
+
+
+def checked(*others: NodeReport, **changes: Any) -> dict[str, NodeReport]:
+    own = report(N1, **{"streaming": False, "archive_fallback": EXHAUSTED, **changes})
+    return {each.node: each for each in (own, *others)}
+
+
+@cases(
+    "state, reports, fact",
+    {
+        "replayed to its end": (DR, checked(report(N2)), None),
+        "no region": (make_state(), {}, None),
+        "primary region": (HOME, {}, None),
+        "fenced region": (FENCED, {}, None),
+        "silent relay": (DR, {}, "does not respond"),
+        "not checked": (DR, checked(archive_fallback=None), "not checked"),
+        "stopped relay": (DR, checked(archive_fallback=None, status=ServerStatus.STOPPED), "not running"),
+        "still streams": (DR, checked(streaming=True), "streams"),
+        "error": (DR, checked(archive_fallback=replace(EXHAUSTED, error="no backups")), "no backups"),
+        "check predates the fencing": (DR, checked(archive_fallback=replace(EXHAUSTED, check_age_ms=1000)), "the end"),
+        "no complete check": (DR, checked(archive_fallback=replace(EXHAUSTED, check_age_ms=None)), "the end"),
+        "replaying": (DR, checked(archive_fallback=replace(EXHAUSTED, state=FallbackState.CATCHING_UP)), "the end"),
+        "standby is behind": (DR, checked(report(N2, position=at(1, 99))), "n2"),
+        "standbys that cannot catch up": (
+            DR,
+            checked(report(N2, position=at(1, 99), streaming=False), report(N3, position=None)),
+            None,
+        ),
+    },
+)
+def test_promotion_waits_for_the_archive_of_the_other_region(
+    state: ClusterState, reports: dict[str, NodeReport], fact: str | None
+) -> None:
+    blocker = find_archive_blocker(state, reports, since_fencing_ms=1000)
+    assert blocker is None if fact is None else fact in str(blocker)
+
+
+@cases(
+    "state, changes, fact",
+    {
+        "no name": (make_state(), {"peer": ""}, "must have"),
+        "no identity": (make_state(), {"peer_id": ""}, "must have"),
+        "no address": (make_state(), {"peer_urls": ()}, "must have"),
+        "own name": (make_state(), {"peer": "main"}, "must have"),
+        "election": (make_state().open_epoch(), {}, "no primary"),
+        "switchover": (make_state().with_switchover_target("n2"), {}, "no primary"),
+    },
+)
+def test_pairing_is_refused(state: ClusterState, changes: dict[str, Any], fact: str) -> None:
+    with pytest.raises(HoldfastError, match=fact):
+        request(leader(cluster_state=state), "add", **{"peer": "dr", "peer_id": "id", "peer_urls": URLS, **changes})
+
+
+def test_cluster_without_a_region_accepts_only_the_removal() -> None:
+    o = leader(cluster_state=make_state())
+    assert request(o, "remove") is None
+    with pytest.raises(HoldfastError, match="region add"):
+        request(o, "fence")
+    assert select_switchover_node(o, None)[0] is None
+
+
+@pytest.mark.parametrize(("requested", "term"), [(0, 2), (2, 2), (3, 4), (4, 4)])
+def test_fencing_stores_the_next_term_of_the_other_region(requested: int, term: int) -> None:
+    assert get_region(request(leader(), "fence", term=requested)).term == term
+
+
+@cases(
+    "lsn, flush_lsn, timeline, lag_bytes",
+    {
+        "report is newer": (100, None, 1, 0),
+        "at the limit": (200 + CATCH_UP_BYTES, None, 1, CATCH_UP_BYTES),
+        "beyond it": (201 + CATCH_UP_BYTES, None, 1, None),
+        "walsender is newer": (2**30, 2**30 - 5, 1, 5),
+        "other timeline": (200, None, 3, None),
+    },
+)
+def test_switchover_needs_a_relay_within_the_lag_limit(
+    lsn: int, flush_lsn: Lsn | None, timeline: int, lag_bytes: int | None
+) -> None:
+    node, reason = select_switchover_node(
+        leader(server=replace(primary(timeline, lsn), relay_flush_lsn=flush_lsn)), None
+    )
+    assert (list_numbers(reason) if node else None) == (None if lag_bytes is None else [lag_bytes])
+
+
+REWINDING = with_region(DR, may_rewind=True)
+
+
+@cases(
+    "o, goal_state, actions",
+    {
+        "empty relay": (
+            relay(server=ABSENT_SERVER),
+            "relay",
+            [a.Clone(Upstream("n1 of home", "remote-n1", 5432, True))],
+        ),
+        "empty relay without a source": (relay(server=ABSENT_SERVER, remote=None), "relay", []),
+        "may have diverged": (stopped(FINAL, REWINDING, remote=None), "check_divergence", []),
+        "would not be rewound": (stopped(FINAL, DR, remote=None), "relay", [a.StartPostgres(standby=True)]),
+        "has not diverged": (stopped(FINAL, REWINDING, remote=view(HOME)), "relay", [a.StartPostgres(standby=True)]),
+        "already runs": (relay(cluster_state=REWINDING, remote=None), "relay", []),
+    },
+)
+def test_relay_starts_unless_a_rewind_may_follow(o: Observation, goal_state: str, actions: list[a.Action]) -> None:
+    decision = decide(o)
+    assert (decision.goal_state, list(decision.actions)) == (goal_state, actions)
+
+
+def test_region_of_an_invalid_cluster_state_is_ignored() -> None:
+    o = stopped(
+        FINAL, HOME, remote=None, state_problem=ClusterStateProblem.OLDER_THAN_SEEN, membership=FENCED.membership
+    )
+    decision = decide(o)
+    assert (decision.goal_state, [type(action) for action in decision.actions]) == ("region_fenced", [a.RaiseAlarm])

@@ -105,6 +105,7 @@ def test_version_is_stored_when_that_delays_nothing(rule: str, changes: dict[str
         "behind": (stopped(N1, DRAIN_MS, peers={"n2": peer(N2, position=at(1, 99))}), a.PollPeers()),
         "other timeline": (stopped(N1, 0, peers={"n2": peer(N2, position=at(2, 100))}), a.PollPeers()),
         "unknown position": (stopped(N1, None, peers={"n2": peer(N2, position=None)}), a.PollPeers()),
+        "unverified": (stopped(N1, 0, peers={"n2": peer(N2, is_wal_verified=False)}), a.PollPeers()),
         "timeout": (stopped(N1, DRAIN_MS + 1), START_PRIMARY),
         "slot would be lost": (stopped(N1, 0, peers={"n2": peer(N2)}, may_demote=False), START_PRIMARY),
         "planned restart": (stopped(N2, 0), START_PRIMARY),

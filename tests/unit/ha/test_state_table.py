@@ -12,11 +12,20 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import EpochPhase, Member, Quorum
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.lsn import Lsn, TimelineSwitch
+from holdfast.core.model.repair import RepairReport
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.ha import actions as a
-from holdfast.ha.observation import ClusterStateProblem, Observation
+from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.rules import NODE_RULES, expected_quorum
-from holdfast.ha.state_table import STATE_TABLE, GoalState, ObservedState, decide, get_rule
+from holdfast.ha.state_table import (
+    STATE_TABLE,
+    GoalState,
+    ObservedState,
+    decide,
+    get_goal_state,
+    get_observed_state,
+    get_rule,
+)
 from holdfast_lab.rule_tables import list_rules
 from tests.support.ha.builders import (
     BARRIER,
@@ -24,7 +33,9 @@ from tests.support.ha.builders import (
     N1,
     N2,
     N3,
+    N4,
     NOW_MS,
+    STOPPED,
     TIMEOUTS,
     at,
     make_initial_state,
@@ -36,8 +47,8 @@ from tests.support.ha.builders import (
     standby,
     streaming,
 )
+from tests.support.ha.tables import cases
 
-STOPPED = ServerView(ServerStatus.STOPPED)
 ONLY_N3 = Quorum(frozenset({N3}), 1)
 LEADER_N2 = replace(make_state(), committed=replace(make_state().committed, leader=N2))
 REGION_GOALS = (
@@ -243,13 +254,6 @@ def test_new_cluster_serves_once_a_standby_confirms() -> None:
     assert commit.quorum.members == {N2}
 
 
-def test_crashed_leader_restarts_only_after_grace_period() -> None:
-    o = observation(N1, server=STOPPED, stopped_end_of_wal=at(1, 100), stopped_ms=NOW_MS - 10, seen_alive=True)
-    assert actions_for(o) == ()
-    assert actions_for(replace(o, stopped_ms=NOW_MS - 5000)) == (a.StartPostgres(standby=False),)
-    assert actions_for(replace(o, seen_alive=False)) == (a.StartPostgres(standby=False),)
-
-
 def test_restarted_leader_becomes_writable_after_barrier_is_replicated() -> None:
     o = observation(N1, server=primary(1, 100, BARRIER))
     assert actions_for(o) == (a.WriteBarrier(1),)
@@ -320,36 +324,8 @@ def test_leader_without_data_directory_waits_for_new_leader() -> None:
     assert decide(o).rule.id == "wait.evidence"
 
 
-def test_switchover_opens_epoch_only_when_target_has_all_wal() -> None:
-    switching = replace(make_state(), switchover_target="n2")
-    o = observation(N1, cluster_state=switching, server=STOPPED, stopped_end_of_wal=at(1, 100), stopped_ms=NOW_MS - 10)
-    assert actions_for(replace(o, peers={"n2": peer(N2, position=at(1, 99))})) == (a.PollPeers(),)
-    assert actions_for(replace(o, peers={"n2": peer(N2, position=at(1, 100))})) == (a.OpenSwitchoverEpoch(N2),)
-    late = replace(o, peers={"n2": peer(N2, position=at(1, 99))}, stopped_ms=NOW_MS - 60_000)
-    assert actions_for(late) == (a.StartPostgres(standby=False),)
-    again = replace(o, server=primary(1, 120, BARRIER), stopped_ms=None)
-    assert actions_for(again) == (a.CancelSwitchover(),)
-
-
 SWITCHED_OVER = replace(make_state(), switchover_target="n2").open_switchover_epoch(N2)
 """Cluster state after N1 has stopped and named N2 as the candidate."""
-
-
-def test_former_leader_delays_start_after_switchover_unless_needed_for_barrier() -> None:
-    start, grace_ms = a.StartPostgres(standby=True), 2 * TIMEOUTS.election_grace_ms
-    stopped: dict[str, object] = {"server": STOPPED, "stopped_end_of_wal": at(1, 100), "promised_epoch": 1}
-    early = NOW_MS - grace_ms + 1
-    assert actions_for(observation(N1, cluster_state=SWITCHED_OVER, phase_since_ms=early, **stopped)) == (
-        a.PersistPromisedEpoch(2),
-    )
-    assert actions_for(observation(N1, cluster_state=SWITCHED_OVER, phase_since_ms=early - 1, **stopped)) == (
-        a.PersistPromisedEpoch(2),
-        start,
-    )
-    alone = SWITCHED_OVER.with_quorum(Quorum(frozenset({N2}), 1))
-    assert actions_for(observation(N1, cluster_state=alone, phase_since_ms=NOW_MS, **stopped))[-1] == start, (
-        "no other standby could confirm"
-    )
 
 
 def test_switchover_target_is_promoted_without_detaching() -> None:
@@ -448,18 +424,6 @@ def test_standby_streaming_without_slot_is_reattached() -> None:
     assert actions_for(slotless) == actions_for(wrong_upstream)
 
 
-def test_state_version_is_persisted_in_steady_state() -> None:
-    """The write is kept off the critical path of a failover."""
-    followed = make_state().with_quorum(BOTH)
-    o = observation(cluster_state=followed, persisted_version=(1, 0))
-    assert (decide(o).rule.id, actions_for(o)) == ("follow.steady", (a.PersistStateVersion((1, 1)),))
-    assert actions_for(replace(o, persisted_version=(1, 1))) == ()
-    o = observation(
-        N1, cluster_state=followed, persisted_version=(1, 0), server=primary(1, 100, str(BOTH)), leader_address=None
-    )
-    assert (decide(o).rule.id, actions_for(o)) == ("serve.steady", (a.PersistStateVersion((1, 1)),))
-
-
 def test_every_state_transition_increases_version() -> None:
     states = [make_state()]
     states.append(states[-1].with_quorum(BOTH))
@@ -469,3 +433,45 @@ def test_every_state_transition_increases_version() -> None:
     states.append(states[-1].with_leader(N2, BOTH))
     versions = [r.version for r in states]
     assert versions == sorted(set(versions))
+
+
+LEADING = observation(N1, server=primary(1, 100))
+REPAIRED = observation(
+    peers={"n1": peer(N1, status=ServerStatus.PRIMARY)}, cluster_state=make_state().with_quorum(ONLY_N3)
+)
+JOINED = observation(cluster_state=make_state(2, EpochPhase.ELECTING), participants=(participant(N2, 2, 1, 100),))
+PROMOTED = observation(cluster_state=make_state(2, EpochPhase.PROMOTING, N2), server=primary(2, 100))
+
+
+@cases(
+    "o, goal_state",
+    {
+        "first node": (observation(cluster_state=None, bootstrap_requested=True), "bootstrap"),
+        "other new node": (observation(cluster_state=None), "await_cluster"),
+        "local upgrade": (observation(is_upgrading=True), "upgrade"),
+        "upgrade of the cluster": (observation(cluster_state=make_state().start_upgrade(18)), "upgrade"),
+        "unverified primary that commits": (replace(LEADING, is_wal_verified=False), "lead"),
+        "unverified primary that is stopped": (replace(LEADING, is_wal_verified=False, server=STOPPED), "verify_wal"),
+        "unverified candidate": (replace(PROMOTED, is_wal_verified=False), "verify_wal"),
+        "restart": (replace(REPAIRED, needs_restart=True), "repair_stop"),
+        "copy in progress": (replace(REPAIRED, needs_reinit=True), "follow"),
+        "copy complete": (replace(REPAIRED, needs_reinit=True, has_staged_clone=True), "repair_clone"),
+        "copy complete, in the quorum": (observation(needs_reinit=True, has_staged_clone=True), "repair_stop"),
+        "joined": (replace(JOINED, promised_epoch=2), "await_election"),
+        "joined, but the promise was lost": (JOINED, "join_election"),
+        "streams from the primary": (observation(), "follow"),
+        "streams from another server": (observation(leader_address="n3:1"), "check_divergence"),
+    },
+)
+def test_goal_state_follows_from_the_observation(o: Observation, goal_state: str) -> None:
+    assert get_goal_state(o, get_observed_state(o)) == goal_state
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_observation_combines_this_node_with_the_reports(is_own: bool) -> None:
+    marked = peer(N1, has_virtual_address=True, repair=RepairReport(is_unfit=True), is_wal_verified=False)
+    peers = {"n1": marked, "n3": peer(N3, repair=RepairReport()), "n4": peer(N4), "n5": PeerState()}
+    o = observation(peers=peers, has_virtual_address=is_own, is_unfit=is_own, is_wal_verified=not is_own)
+    expected = {N1, N2} if is_own else {N1}
+    assert o.unverified_members == expected
+    assert o.virtual_address_holders == o.unfit_nodes == {member.node for member in expected}

@@ -20,9 +20,7 @@ from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
-from holdfast.ha.actions import OpenSwitchoverEpoch, PollPeers
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
-from holdfast.ha.state_table import decide
 from holdfast.ha.wal_verification import WalVerifier, is_rolled_back_primary
 from tests.support.ha.builders import (
     BOTH,
@@ -59,18 +57,6 @@ def test_standby_that_starts_during_a_promotion_is_verified_by_the_new_primary()
         leader = peer(N2, NOW_MS + 2, status=ServerStatus.PRIMARY, position=at(2, primary_lsn))
         o = observation(N3, cluster_state=serving, server=standby(2, standby_lsn), peers={"n2": leader})
         assert verifier.observe(o).is_wal_verified is is_verified
-
-
-@pytest.mark.parametrize(("is_verified", "action"), [(False, PollPeers()), (True, OpenSwitchoverEpoch(N2))])
-def test_switchover_waits_until_its_target_is_verified(is_verified: bool, action: object) -> None:
-    o = observation(
-        N1,
-        cluster_state=replace(make_state(), switchover_target="n2"),
-        server=ServerView(ServerStatus.STOPPED),
-        stopped_end_of_wal=at(1, 100),
-        peers={"n2": peer(N2, is_wal_verified=is_verified)},
-    )
-    assert decide(o).actions == (action,)
 
 
 @pytest.mark.parametrize(("standby_lsn", "is_verified"), [(100, True), (101, False)])
