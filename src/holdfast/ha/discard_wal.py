@@ -6,7 +6,7 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import compute_num_sync, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
-from holdfast.ha.region import may_discard_wal
+from holdfast.ha.region import get_fresh_report, may_discard_wal
 from holdfast.ha.rules import planned_quorum
 
 
@@ -91,8 +91,5 @@ def get_promoted_report(o: Observation, state: ClusterState, candidate: Member) 
 
 def _get_fresh_report(o: Observation, member: Member) -> NodeReport | None:
     """Return the node's report if it is recent and for the same data directory."""
-    peer = o.peers.get(member.node)
-    if peer is None or peer.report is None or peer.responded_ms is None:
-        return None
-    fresh_ms = 2 * o.timeouts.heartbeat_interval_ms + o.timeouts.peer_timeout_ms
-    return peer.report if o.now_ms - peer.responded_ms <= fresh_ms and peer.report.member == member else None
+    report = get_fresh_report(o, member.node)
+    return report if report is not None and report.member == member else None

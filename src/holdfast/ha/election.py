@@ -37,6 +37,7 @@ from holdfast.ha.candidate_selection import (
 )
 from holdfast.ha.durability import WalLossLimit, get_loss_limit, is_async, is_lease_revoked, needs_lease
 from holdfast.ha.failover_blockers import FailoverBlocker, explain_prevote_failure, is_rebuilding
+from holdfast.ha.health_evidence import max_report_age_ms
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import ObservedState
@@ -389,7 +390,7 @@ def is_leader_suspected(o: Observation, state: ClusterState) -> bool:
         for since_ms in (o.last_failover_ms, o.pause_ended_ms)
     ):
         return False
-    oldest_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms - o.timeouts.peer_timeout_ms
+    oldest_ms = o.now_ms - max_report_age_ms(o.timeouts)
     votes = 0
     for name in state.voters:
         if name == o.node:

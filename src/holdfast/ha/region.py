@@ -21,6 +21,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import RemoteView
 from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
 from holdfast.ha.actions import Action, PollPeers, UpdateRegion
+from holdfast.ha.health_evidence import max_report_age_ms
 from holdfast.ha.observation import Observation
 from holdfast.ha.zones import ZoneRule
 
@@ -128,7 +129,7 @@ def is_on_remote_history(o: Observation) -> bool | None:
 
 def get_fresh_report(o: Observation, node: str | None) -> NodeReport | None:
     peer = o.peers.get(node or "")
-    fresh_ms = 2 * o.timeouts.heartbeat_interval_ms + o.timeouts.peer_timeout_ms
+    fresh_ms = max_report_age_ms(o.timeouts)
     return peer.report if peer and peer.responded_ms is not None and o.now_ms - peer.responded_ms <= fresh_ms else None
 
 
