@@ -26,7 +26,6 @@ _PREDICTIONS = {
     ChoiceReason.MOST_WAL: "enough standbys could join an election; the one with the most WAL at that time would win",
     ChoiceReason.HAS_ALL_LEADER_WAL: "the primary could join an election, and this node would have all of its WAL",
     ChoiceReason.FORMER_LEADER: "only the primary would be known to have every acknowledged commit",
-    ChoiceReason.SWITCHOVER_TARGET: "the primary would stop, and this node would have all of its WAL",
     ChoiceReason.WITHIN_LAG: "replication is asynchronous, and the lag would be within max_failover_lag_bytes",
 }
 

@@ -362,10 +362,8 @@ def _check_slow(case: DetectionInput) -> str | None:
             return f"a commit has been running for {_commit_wait_ms(case)} ms"
         if (v.local_heartbeat.latency_ms or 0) >= t.slow_commit_threshold_ms:
             return f"a commit took {v.local_heartbeat.latency_ms} ms"
-        full = v.sessions is not None and v.max_sessions
-        if full and 100 * (v.sessions or 0) >= case.evidence.thresholds.overload_sessions_percent * (
-            v.max_sessions or 0
-        ):
+        limit_percent = case.evidence.thresholds.overload_sessions_percent
+        if v.sessions is not None and v.max_sessions and 100 * v.sessions >= limit_percent * v.max_sessions:
             return f"{v.sessions} of {v.max_sessions} connection slots are in use"
     if (sql.persistent_latency_ms or 0) >= t.slow_connect_threshold_ms:
         return f"a probe query took {sql.persistent_latency_ms} ms"

@@ -104,7 +104,7 @@ def next_fence_request(records: Mapping[str, NetworkFenceRecord], o: Observation
     isolated = {node for node, record in records.items() if not record.lifted}
     if state is not None and state.relay == state.upstream_node == o.node:
         return NetworkFenceRequest(min(isolated), lift=True) if isolated else None
-    if state is None or state.phase is not EpochPhase.SERVING or o.member is None or state.leader != o.member:
+    if state is None or o.member is None or state.leader != o.member:
         return None
     due = {d.node for d in state.deposed_leaders if d.node not in records or records[d.node].epoch < d.epoch}
     due |= {node for node in isolated if not records[node].command_ran}

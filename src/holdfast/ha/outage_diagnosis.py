@@ -77,7 +77,7 @@ def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> Failover
 def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeReport) -> FailoverBlocker | None:
     quorum = snapshot.cluster_state.committed.quorum
     streaming = {r.member for r in leader_report.replicas if r.state == "streaming"}
-    if snapshot.cluster_state.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
+    if len(quorum.members & streaming) >= quorum.num_sync:
         return None
     responding = _find_responding_nodes(snapshot)
     rebuilding = _find_rebuilding_nodes(snapshot)
