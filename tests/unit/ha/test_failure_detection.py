@@ -236,7 +236,7 @@ def test_standby_free_space_must_be_known_and_on_another_file_system() -> None:
     here = NodeHealth(data_space=FULL, wal_space=FULL)
     there = NodeHealth(data_space=SPACIOUS, wal_space=SPACIOUS)
     limits = Thresholds()
-    assert any_standby_has_free_space(here, [there], limits)
+    assert any_standby_has_free_space(here, [there], Thresholds(disk_low_bytes=SPACIOUS.free_bytes))
     assert not any_standby_has_free_space(here, [], limits)
     assert not any_standby_has_free_space(here, [None, NodeHealth()], limits), "unknown free space does not count"
     assert not any_standby_has_free_space(
@@ -531,6 +531,8 @@ def upgrading(progress: str | None, goal_state: str = "upgrade") -> HealthEviden
     {
         "upgrade makes progress": (upgrading("copying"), "switchover", []),
         "upgrade is stuck": (upgrading(None), "process-gone", []),
+        "outdated upgrade": (replace(upgrading("copying"), now_ms=NOW_MS + FRESH_MS + 1), "responsive", []),
+        "only the agent has answered": (make_evidence(leading(), SqlProbeState(), since_ms=NOW_MS), "responsive", []),
         "other progress": (upgrading("copying", "lead"), "process-gone", []),
         "outdated report of another directory": (
             make_evidence(peer(recloned(N1), NOW_MS - FRESH_MS - 1)),

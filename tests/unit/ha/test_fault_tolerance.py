@@ -332,3 +332,9 @@ def test_etcd_member_belongs_to_the_host_of_its_client_url(name: str, url: str, 
 def test_cluster_without_any_proxy_has_an_alarm_that_names_no_host() -> None:
     (finding,) = describe_components(list_components(TOPOLOGY, {}, (), ()))
     assert finding == replace(HealthCondition.PROXY_UNAVAILABLE.describe(finding.detail), subject="proxy")
+
+
+def test_proxy_must_reach_an_etcd_member_that_survives_the_primary(cluster: Cluster) -> None:
+    failures = tuple(make_failure(RehearsalKind.DCS, name) for name in ("n2", "n3"))
+    cluster.proxies["n2"] = replace(cluster.proxies["n2"], failures=failures)
+    assert "10.0.0.2:6432" in cluster.list_essential_hosts()["n1"]

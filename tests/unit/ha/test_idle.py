@@ -97,6 +97,7 @@ def test_cluster_is_idle_only_if_all_is_known_to_be_well(changes: dict[str, Any]
         "51 writes": (at_time(1, 10, replace(MARKER, writes=1051)), False),
         "1 MiB of WAL in a second": (at_time(1000, 2**20), True),
         "more WAL": (at_time(1000, 2**20 + 1), False),
+        "over half of that within a heartbeat": (at_time(1, 2**19 + 1), False),
         "switch of the segment": (at_time(1000, 8 * 2**20 + 10), True),
         "more than a segment": (at_time(1000, 24 * 2**20 + 10), False),
         "replay within two heartbeats": (at_time(999, 0), True),

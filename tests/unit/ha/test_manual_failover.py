@@ -38,6 +38,7 @@ from tests.support.ha.builders import (
     N2,
     N3,
     N4,
+    PAUSED,
     any_of,
     at,
     make_larger_state,
@@ -50,7 +51,7 @@ from tests.support.ha.builders import (
     report,
     unpromotable,
 )
-from tests.support.ha.tables import cases, list_names
+from tests.support.ha.tables import cases, list_names, list_numbers
 
 SERVING = make_state()
 BEHIND = report(N2, position=at(1, 100), system_identifier="sys", membership=SERVING.membership)
@@ -329,3 +330,21 @@ def test_forced_epoch_of_a_peer_is_later_or_independent(
 ) -> None:
     state = replace(SERVING, forced_epoch=120)
     assert check_forced_epoch(state, problem, state.membership, peers) is ClusterStateProblem[expected]
+
+
+@cases(
+    "state, policy, to, fact",
+    {
+        "no cluster state": (None, DEFAULT_POLICY, None, "dcs rebuild"),
+        "silent target": (SERVING, DEFAULT_POLICY, "n1", "omit --to"),
+        "paused": (SERVING, PAUSED, None, "holdfast resume"),
+    },
+)
+def test_unforced_failover_is_refused(state: ClusterState | None, policy: Policy, to: str | None, fact: str) -> None:
+    with pytest.raises(HoldfastError, match=fact):
+        plan_election(state, policy, by_name(BEHIND, AHEAD), to)
+
+
+def test_unforced_failover_joins_one_that_is_in_progress() -> None:
+    plan = plan_election(SERVING.open_epoch(), DEFAULT_POLICY, by_name(BEHIND, AHEAD), None)
+    assert (plan.cluster_state, list_numbers(plan.steps)) == (None, [2])

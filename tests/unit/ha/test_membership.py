@@ -253,6 +253,9 @@ def with_witness(*running: Member, **changes: Any) -> Observation:
         "new node": (with_n4(THREE, peer(N4, NOW_MS - SILENCE_MS, findings=WAITING)), ADD, "n4", None),
         "silent": (with_n4(THREE, peer(N4, NOW_MS - SILENCE_MS - 1, findings=WAITING)), ADD, "n4", "no agent"),
         "never answered": (with_n4(THREE, PeerState()), ADD, "n4", "no agent"),
+        "alarm": (with_n4(THREE, peer(N4, findings=WAITING, alarm="foreign")), ADD, "n4", "foreign"),
+        "no etcd": (with_n4(THREE, peer(N4, findings=WAITING, dcs_connected=False)), ADD, "n4", "dcs.endpoints"),
+        "switchover": (on_primary(THREE.with_switchover_target("n2"), N2, N3), REINIT, "n3", "switchover"),
         "not waiting": (with_n4(THREE, peer(N4)), ADD, "n4", "waits to be added"),
         "enough voters run": (on_primary(FIVE, N2, N3, N4, N5), REMOVE, "n5", None),
         "a majority would survive": (

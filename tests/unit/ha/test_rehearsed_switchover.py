@@ -5,8 +5,9 @@ import pytest
 from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalReport
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.ha.switchover import select_rehearsed_target
-from tests.support.ha.builders import N1, N2, N3, make_state, observation, peer, primary, streaming
+from holdfast.ha.observation import PeerState
+from holdfast.ha.switchover import select_rehearsed_target, select_switchover_target
+from tests.support.ha.builders import N1, N2, N3, N4, make_state, observation, peer, primary, streaming
 
 
 def select(requested: str | None, failures: str) -> tuple[str | None, str]:
@@ -50,3 +51,11 @@ def test_target_that_lacks_what_it_would_need_is_refused_and_passed_over(failure
 )
 def test_failure_that_the_switchover_does_not_worsen_is_ignored(failures: str) -> None:
     assert select("n2", failures)[0] == select(None, failures)[0] == "n2"
+
+
+def test_only_rehearsals_of_streaming_standbys_count() -> None:
+    failing = RehearsalReport((RehearsalFailure("server", "n2", "failed", "the error", ""),))
+    server = primary(1, 100, replicas=(streaming(N2, 100), streaming(N3, 100)))
+    o = observation(N1, server=server, peers={"n3": PeerState(), "n4": peer(N4, rehearsals=failing)})
+    assert select_rehearsed_target(o, "n2", None, [])[0] == "n2"
+    assert select_rehearsed_target(o, "n9", None, []) == select_switchover_target(o, "n9")

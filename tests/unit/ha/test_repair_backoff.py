@@ -2,15 +2,24 @@
 
 from dataclasses import replace
 
-from holdfast.core.config.policy import DEFAULT_POLICY
+import pytest
+
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.cluster_state import EpochPhase, Quorum
-from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.core.model.server_view import RESTART_REQUESTED, ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.election import find_available_members
 from holdfast.ha.observation import Observation
-from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, ActionType, find_blocked_rebuild
+from holdfast.ha.repair_backoff import (
+    ATTEMPTS_BEFORE_ALARM,
+    ActionBackoff,
+    ActionType,
+    find_blocked_rebuild,
+    find_external_changes,
+)
 from holdfast.ha.state_table import GoalState, decide
-from tests.support.ha.builders import N1, N2, NOW_MS, TIMEOUTS, at, make_state, observation, peer, standby
+from tests.support.ha.builders import N1, N2, NOW_MS, PAUSED, TIMEOUTS, at, make_state, observation, peer, standby
+from tests.support.ha.tables import cases
 
 STOPPED = observation(server=ServerView(ServerStatus.STOPPED))
 PROMOTED = observation(server=ServerView(ServerStatus.STOPPED, promoted_externally=True), stopped_end_of_wal=at(2, 100))
@@ -136,3 +145,43 @@ def test_only_standby_is_rewound_only_beside_a_running_asynchronous_primary() ->
     assert evaluate("degrading", 1, ServerStatus.PRIMARY) == ("rejoin.wait", [])
     assert evaluate("degrading", 0, ServerStatus.PRIMARY) == ("rejoin.rewind", [])
     assert evaluate("degrading", 0, ServerStatus.STOPPED) == ("wait.evidence", [])
+
+
+@pytest.mark.parametrize(
+    ("steady_ms", "is_kept"), [(TIMEOUTS.hang_timeout_ms + 4000, True), (TIMEOUTS.hang_timeout_ms + 4001, False)]
+)
+def test_steady_node_keeps_the_alarm_of_an_action_that_is_still_retried(steady_ms: int, is_kept: bool) -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    for _ in range(ATTEMPTS_BEFORE_ALARM + 1):
+        backoff.record_failure(a.PersistStateVersion, NOW_MS, "disk full")
+    assert [backoff.admit(a.PersistStateVersion, NOW_MS + ms) for ms in (3999, 4000)] == [False, True]
+    for after_ms in (0, steady_ms, steady_ms):
+        observe(backoff, observation(), NOW_MS + after_ms)
+    assert (backoff.alarm is not None) is is_kept
+
+
+def test_few_repairs_raise_no_alarm_and_are_forgotten_by_a_steady_node() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    observe(backoff, observation(), NOW_MS - TIMEOUTS.hang_timeout_ms)
+    for _ in range(2):
+        assert set(repeat(backoff, a.Follow, ATTEMPTS_BEFORE_ALARM)) == {0}
+        assert (backoff.admit(a.Follow, NOW_MS), backoff.alarm) == (True, None)
+        observe(backoff, observation())
+
+
+@cases(
+    "server, codes",
+    {
+        "unchanged": (standby(1, 100), []),
+        "promoted": (replace(PROMOTED.server, restart_reason="it is a primary"), ["promoted_externally"]),
+        "wrong parameter": (replace(standby(1, 100), restart_reason="it has no slot"), ["restart_required"]),
+        "requested restart": (replace(standby(1, 100), restart_reason=RESTART_REQUESTED), []),
+    },
+)
+@pytest.mark.parametrize("policy", [DEFAULT_POLICY, PAUSED], ids=["running", "paused"])
+def test_external_change_raises_an_alarm_that_says_when_it_is_undone(
+    server: ServerView, codes: list[str], policy: Policy
+) -> None:
+    findings = list(find_external_changes(observation(server=server, policy=policy)))
+    assert [(f.code, "holdfast resume" in f.hint) for f in findings] == [(code, policy.paused) for code in codes]
+    assert all(f.detail == "It has no slot." for f in findings if f.code == "restart_required")

@@ -150,8 +150,10 @@ def test_primary_without_a_repair_report_does_not_prevent_repairs() -> None:
 def test_standby_gets_the_full_time_once_the_primary_is_reachable_again() -> None:
     node = Standby()
     assert node.run(DISCONNECTED, replace(NO_STREAM, reaches_source=False)) is None
-    assert node.run(DISCONNECTED, NO_STREAM, LIMIT_MS) is None
-    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.RESTART
+    node.observe(DISCONNECTED, NO_STREAM, LIMIT_MS - 1)
+    assert node.ladder.blocker is RepairBlocker.NO_SOURCE
+    node.observe(DISCONNECTED, NO_STREAM, 1)
+    assert node.observe(DISCONNECTED, NO_STREAM, FRESH_MS) is RepairStep.RESTART
 
 
 def test_connection_that_works_only_at_times_is_no_evidence_against_the_standby() -> None:
@@ -183,7 +185,7 @@ def test_timeout_after_a_rewind_begins_when_the_server_is_up() -> None:
     assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
 
 
-@pytest.mark.parametrize(("is_rewound", "starts", "step"), [(True, 1, "clone"), (False, 1, None), (False, 4, "clone")])
+@pytest.mark.parametrize(("is_rewound", "starts", "step"), [(True, 1, "clone"), (False, 3, None), (False, 4, "clone")])
 def test_standby_whose_recovery_keeps_failing_is_cloned(is_rewound: bool, starts: int, step: str | None) -> None:
     node = Standby()
     for _ in range(starts):
@@ -444,7 +446,7 @@ def test_step_tells_whether_the_wal_came_from_this_primary(
 @cases(
     "evidence, changes, cause, command",
     {
-        "due": (NO_LOGIN, {}, "bad page. The", "holdfast incident events"),
+        "due": (NO_LOGIN, {}, "its turn", "holdfast incident events"),
         "unresponsive": (
             NO_LOGIN,
             {"server": ServerView(ServerStatus.UNRESPONSIVE)},
@@ -567,3 +569,55 @@ def test_primary_gives_the_turn_to_one_node_for_as_long_as_that_asks_for_it() ->
     assert assign(asks, RepairReport(), LIMIT_MS) == "n1"
     assert assign(asks, RepairReport(), LIMIT_MS + 1) is None
     assert assign(asks, asks, evidence=replace(NO_LOGIN, is_failover_lossless=True)) == "n2"
+
+
+def test_failed_login_needs_only_the_latest_trial() -> None:
+    node = Standby()
+    node.observe(STREAMING, replace(NO_LOGIN, reaches_source=False))
+    assert node.wait(STREAMING, NO_LOGIN, FRESH_MS) is RepairStep.RESTART
+
+
+def test_trials_begin_with_the_first_unfinished_start() -> None:
+    ladder = RepairLadder()
+    needs_trials = [ladder.needs_trials]
+    for event in (lambda: None, ladder.on_recovery_attempted, ladder.on_start_prevented, ladder.on_recovery_attempted):
+        event()
+        assert not ladder.observe(observation(server=STOPPED), NOTHING).is_repairing
+        needs_trials.append(ladder.needs_trials)
+    assert needs_trials == [False, False, True, False, True]
+
+
+@pytest.mark.parametrize(("further_starts", "step"), [(2, None), (3, "clone")])
+def test_start_that_replays_counts_as_the_first(further_starts: int, step: str | None) -> None:
+    node = Standby()
+    for _ in range(3):
+        node.ladder.on_recovery_attempted()
+    node.observe(ServerView(ServerStatus.STARTING, replay_lsn=Lsn(101)))
+    for _ in range(further_starts):
+        node.ladder.on_recovery_attempted()
+    assert node.wait(STOPPED, NOTHING, LIMIT_MS, FRESH_MS) == step
+
+
+def test_standby_that_does_not_start_has_its_own_alarm_once_a_clone_has_failed() -> None:
+    node = Standby()
+    node.ladder.on_rewound()
+    node.ladder.on_recovery_attempted()
+    assert node.wait(STOPPED, NOTHING, LIMIT_MS, FRESH_MS) is RepairStep.CLONE
+    node.ladder.on_clone_failed("no space")
+    node.observe(STOPPED)
+    assert "no space" in node.describe()[0].detail
+
+
+def test_guard_that_ends_a_step_gives_up_the_turn() -> None:
+    node = Standby()
+    node.begin_clone()
+    node.changes = {"policy": PAUSED}
+    node.observe(DISCONNECTED, NO_STREAM)
+    assert node.ladder.report == RepairReport("stream")
+
+
+def test_clone_for_another_reason_returns_the_ladder_to_its_first_step() -> None:
+    node = Standby()
+    node.ladder.on_rewound()
+    node.ladder.on_cloned()
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.RESTART

@@ -101,3 +101,17 @@ def test_unresponsive_standby_is_killed_later_on_a_slow_host(slowdown: int) -> N
         return KillPostgres() in NODE_RULES["follow.unresponsive"].build_actions(o)
 
     assert next(filter(kills, _STEPS_MS)) == slowdown * TIMEOUTS.hang_timeout_ms
+
+
+def test_estimate_begins_at_one_and_covers_the_last_two_seconds() -> None:
+    estimator = SlowdownEstimator()
+    assert estimator.slowdown == 1
+    for elapsed_s, waited_s in ((0.5, 0), (1.5, 0), (1.5, 1.125), (0.5, 0.375)):
+        estimator.observe(elapsed_s, waited_s)
+    assert estimator.slowdown == 4
+
+
+def test_peers_without_a_usable_measurement_hide_no_other() -> None:
+    lost = replace(peer(N1, NOW_MS - 2000, health=NodeHealth(slowdown=10)), is_host_silent=True)
+    slowdown = find_slowdown(None, [peer(N1), lost, peer(N3, health=NodeHealth(slowdown=2))], NOW_MS, TIMEOUTS)
+    assert scale_timeouts(TIMEOUTS, slowdown).hang_timeout_ms == 2 * TIMEOUTS.hang_timeout_ms

@@ -329,3 +329,8 @@ def leased(lost_bytes: int, **changes: Any) -> Observation:
 )
 def test_primary_is_rejected_only_if_it_is_known_to_have_lost_wal(o: Observation, is_rejected: bool) -> None:
     assert is_rolled_back_primary(o) is is_rejected
+
+
+def test_report_from_before_the_doubt_verifies_nothing() -> None:
+    old = following(150, 150, reported={"status": ServerStatus.STOPPED, "answered_ms": NOW_MS - 1})
+    assert not observe(old, old).is_wal_verified
