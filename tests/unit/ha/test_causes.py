@@ -283,3 +283,11 @@ def test_consequence_keeps_its_evidence_unless_that_is_only_a_missing_response()
     (cause,) = group([], *(Finding(code, Severity.ALARM, "x", text, subject="n1") for code, text in details.items()))
     assert cause.consequences == ("n1: x (Since 10:00) [not_streaming]", "n1: x [server_failing]")
     assert SILENT.rstrip(".") not in str(group(DOWN, lost=["n1"])[0].consequences)
+
+
+def test_components_on_loopback_are_told_apart_by_their_names() -> None:
+    refused = (failure(RehearsalKind.SERVER, "n1"),)
+    components = [
+        Component(ComponentKind.AGENT, name, "", None, refused if name != "n1" else ()) for name in ("n1", "n2", "n3")
+    ]
+    assert summarize(group(components)) == [("rehearsal_failed", "n1", 1)]

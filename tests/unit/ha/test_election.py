@@ -472,3 +472,8 @@ def test_no_candidate_is_chosen_in_an_election_that_a_peer_has_seen_end(
 ) -> None:
     o = with_n3(**{"membership": replace(ELECTING.membership, version=version), **changes})
     assert bool(rule_and_actions(replace(o, cluster_state=ELECTING, candidate_ready_since_ms=0))[1]) is chooses
+
+
+def test_member_that_has_sent_no_report_has_no_position() -> None:
+    o = observation(server=standby(1, 0), peers={"n3": PeerState()}, policy=ASYNC, lease=RENEWED)
+    assert not prevote_passes(o, NO_SYNC, frozenset({N2, N3}))

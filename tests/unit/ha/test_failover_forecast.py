@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
-from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum, Region
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum, Region
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.lsn import Lsn
@@ -20,6 +20,7 @@ from holdfast.ha.failover_forecast import (
     DurationEstimate,
     build_forecast,
     list_unknown_nodes,
+    simulate_prevote,
     summarize_region,
 )
 from holdfast.ha.health_checks import HealthCondition
@@ -38,6 +39,7 @@ from tests.support.ha.builders import (
     make_health,
     make_larger_state,
     make_state,
+    recloned,
     report,
     unpromotable,
 )
@@ -302,3 +304,21 @@ def test_cluster_state_decides_the_role_of_the_region(
 
 def test_silent_agents_and_servers_are_unknown() -> None:
     assert list_unknown_nodes({**with_report("n2", status=ServerStatus.UNRESPONSIVE), "n3": None}) == ["n2", "n3"]
+
+
+@pytest.mark.parametrize(
+    ("member", "timeline", "is_available"), [(N3, 7, True), (recloned(N3), 1, True), (recloned(N3), 7, False)]
+)
+def test_member_outside_the_quorum_would_join_only_with_wal_of_this_epoch(
+    member: Member, timeline: int, is_available: bool
+) -> None:
+    snapshot = ClusterSnapshot(make_state(), with_report("n3", member=member, position=at(timeline, 1)), DEFAULT_POLICY)
+    assert (member in simulate_prevote(snapshot, frozenset())[0]) is is_available
+
+
+def test_warning_is_no_risk_and_a_frozen_stream_confirms_nothing() -> None:
+    assert (
+        forecast_for(with_report("n2", findings=(Finding("x", Severity.WARNING, ""),))).on_primary_loss.blockers == ()
+    )
+    frozen = with_report("n2", findings=(HealthCondition.WAL_RECEIVE_STALLED.describe(),))
+    assert [loss.writes_continue for loss in forecast_for(frozen).on_standby_loss] == [True, False]

@@ -338,3 +338,12 @@ def test_proxy_must_reach_an_etcd_member_that_survives_the_primary(cluster: Clus
     failures = tuple(make_failure(RehearsalKind.DCS, name) for name in ("n2", "n3"))
     cluster.proxies["n2"] = replace(cluster.proxies["n2"], failures=failures)
     assert "10.0.0.2:6432" in cluster.list_essential_hosts()["n1"]
+
+
+def test_two_of_five_etcd_members_that_reach_each_other_are_no_majority(cluster: Cluster) -> None:
+    cluster.members |= {name: EtcdMember(name, name, (f"https://{name}:2379",)) for name in ("e1", "e2")}
+    for name, targets in (("n2", ("n3", "e2")), ("n3", ("e1", "e2"))):
+        cluster.failures[name] += [make_failure(RehearsalKind.DCS_PEER, target) for target in targets]
+    assert "n1" not in cluster.list_essential_hosts(), "e1 reaches n2 and e2"
+    cluster.failures["n2"].append(make_failure(RehearsalKind.DCS_PEER, "e1"))
+    assert "cannot reach each other" in cluster.list_essential_hosts()["n1"]

@@ -28,7 +28,7 @@ from tests.support.ha.builders import (
     make_state,
     report,
 )
-from tests.support.ha.tables import cases, list_names
+from tests.support.ha.tables import cases, list_names, list_numbers
 
 LOST = make_health(HealthState.UNREACHABLE)
 
@@ -262,3 +262,11 @@ def test_only_an_alarm_stands_in_the_way_of_a_rebuild(severity: Severity, is_wai
 @pytest.mark.parametrize(("other", "fact"), [(rebuilding(N3), "n3 is being"), (without_data(N3), "n3 cannot follow")])
 def test_node_outside_the_quorum_is_listed_as_a_possible_follower(other: NodeReport, fact: str) -> None:
     assert fact in str(find_blocker({"n2": report(N2), "n3": other}, ELECTING.with_quorum(any_of(1, N2))))
+
+
+def test_counts_are_stated_only_if_there_is_a_choice() -> None:
+    pair = make_larger_state(2, 1)
+    assert list_numbers(find_blocker({"n1": leading()}, pair)) == []
+    blocker = find_blocker({"n2": STANDBYS["n2"]}, pair, DEGRADING)
+    assert blocker is not None
+    assert list_numbers(blocker.hint) == []

@@ -185,3 +185,15 @@ def test_external_change_raises_an_alarm_that_says_when_it_is_undone(
     findings = list(find_external_changes(observation(server=server, policy=policy)))
     assert [(f.code, "holdfast resume" in f.hint) for f in findings] == [(code, policy.paused) for code in codes]
     assert all(f.detail == "It has no slot." for f in findings if f.code == "restart_required")
+
+
+def test_requested_clone_keeps_the_alarm_about_another_action() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    for _ in range(ATTEMPTS_BEFORE_ALARM + 1):
+        backoff.record_failure(a.Detach, NOW_MS, "disk full")
+    backoff.observe(STOPPED, replace(decide(STOPPED), goal_state=GoalState.REINIT))
+    assert backoff.is_reported(a.Detach, "disk full")
+
+
+def test_no_rebuild_is_blocked_without_a_cluster_state() -> None:
+    assert not list(find_blocked_rebuild(replace(PROMOTED, cluster_state=None)))
