@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.model.findings import Finding, Severity, get_group, limit_findings, render_finding
+from holdfast.core.model.findings import Finding, Severity, get_group, limit_findings, render_finding, sort_findings
 
 FINDING = Finding("disk_full", Severity.ALARM, "message")
 
@@ -54,3 +54,18 @@ def test_at_most_twenty_findings_of_a_code_are_kept(count: int, last_detail: str
     kept = limit_findings([*findings, *findings])
     assert (len(kept), kept[:19]) == (min(count, 20), findings[:19])
     assert kept[-1].detail.rpartition(" ")[2] == last_detail
+
+
+def test_serious_causes_precede_current_warnings_symptoms_and_the_rest() -> None:
+    ordered = (
+        Finding("data_growth", Severity.ERROR, ""),
+        Finding("disk_full", Severity.ALARM, ""),
+        Finding("hba_edited", Severity.ALARM, ""),
+        Finding("lock_holder", Severity.WARNING, ""),
+        Finding("peer_unreachable", Severity.ALARM, ""),
+        Finding("io_saturated", Severity.WARNING, ""),
+        Finding("hba_edited", Severity.WARNING, ""),
+        Finding("io_saturated", Severity.UNKNOWN, ""),
+        Finding("disk_full", Severity.NOTICE, ""),
+    )
+    assert sort_findings(reversed(ordered)) == ordered

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.core.model.hba import build_rejection, has_secret, is_well_formed, split_records
+from holdfast.core.model.hba import build_rejection, find_hba_warnings, has_secret, is_well_formed, split_records
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,16 @@ def test_only_passwords_are_secrets() -> None:
         True,
         False,
     ]
+
+
+@pytest.mark.parametrize(
+    ("rules", "count"),
+    [
+        (["local d,e u md5", "local e u peer"], 1),
+        (["local d u md5", "local e u peer"], 0),
+        (["hostnossl all all all reject"], 0),
+        (["host d all all reject", "host all u all reject", "host all all 10.0.0.0/8 reject"], 0),
+    ],
+)
+def test_rules_for_some_clients_are_compared_by_their_lists(rules: list[str], count: int) -> None:
+    assert len(find_hba_warnings(rules)) == count

@@ -23,7 +23,7 @@ def profile(
             profile([RULES[0], " local all  all peer # again", RULES[1]], ssl="true", timezone="GMT"),
             [],
         ),
-        "further rules": (profile(["host replication u all md5", *RULES, "host d u all md5"]), []),
+        "further rules": (profile([*RULES, "host d u all md5"]), []),
         "missing rule": (profile(RULES[:1]), ["has no HBA rule where"]),
         "other order": (profile(RULES[::-1]), ['primary has HBA rule "local']),
         "other password": (profile([RULES[0], RULES[1] + "2"]), ["other options"]),
@@ -44,3 +44,7 @@ def test_only_differences_that_affect_clients_are_listed(standby: ServerProfile,
 def test_rule_that_was_added_by_hand_would_be_lost() -> None:
     (difference,) = list_differences(profile(), profile(manual=[*RULES, "host d u all md5"]))
     assert "host d u all md5" in difference
+
+
+def test_rules_for_physical_replication_may_differ() -> None:
+    assert profile(["host replication u all md5", *RULES]) == profile()

@@ -1,5 +1,7 @@
 """The defaults that depend on the host."""
 
+import pytest
+
 from holdfast.core.model.sizing import ServerCapacity, size_server
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS
 from tests.support.project_files import ROOT
@@ -35,3 +37,30 @@ def test_wal_limit_allows_two_segments() -> None:
 
 def test_volume_of_unknown_size_keeps_the_fixed_defaults() -> None:
     assert "max_wal_size" not in size(ServerCapacity(GIB, 1, 0))
+
+
+@pytest.mark.parametrize(
+    ("name", "least", "most"),
+    [
+        ("maintenance_work_mem", "16MB", "1024MB"),
+        ("work_mem", "4MB", "64MB"),
+        ("max_wal_size", "96MB", "8192MB"),
+        ("wal_keep_size", "32MB", "256MB"),
+        ("max_slot_wal_keep_size", "192MB", "65536MB"),
+        ("max_parallel_workers", "1", "24"),
+        ("max_parallel_workers_per_gather", "0", "4"),
+        ("shared_buffers", "16MB", "262144MB"),
+    ],
+)
+def test_defaults_stay_within_their_bounds(name: str, least: str, most: str) -> None:
+    assert (size(ServerCapacity(2**20, 0.5, 2**20))[name], size(LARGE)[name]) == (least, most)
+
+
+@pytest.mark.parametrize(
+    ("volume_gib", "keep_mib", "slot_mib"), [(8, 128, 2048), (20, 256, 4096), (40, 256, 4096), (50, 256, 5120)]
+)
+def test_slots_get_a_quarter_of_a_small_volume_and_a_tenth_of_a_large_one(
+    volume_gib: int, keep_mib: int, slot_mib: int
+) -> None:
+    values = size(ServerCapacity(GIB, 1, volume_gib * GIB))
+    assert (values["wal_keep_size"], values["max_slot_wal_keep_size"]) == (f"{keep_mib}MB", f"{slot_mib}MB")
