@@ -383,7 +383,7 @@ def without_logins(for_ms: int, latency_ms: int | None = None, **health: Any) ->
 
 def crowded(**health: Any) -> HealthEvidence:
     quiet = {"local_heartbeat": HeartbeatStats(), "wal_advance_age_ms": None, "sessions": 9, "max_sessions": 9}
-    return without_logins(HANG_MS, **quiet | health)
+    return without_logins(HANG_MS, None, **quiet | health)
 
 
 def stalled_disk(commit_ms: int = 9000, device_ms: int = 9000, probe_ms: int = 9000) -> HealthEvidence:

@@ -68,9 +68,7 @@ class Standby:
     def observe(self, server: ServerView, evidence: RepairEvidence = NOTHING, after_ms: int = 500) -> RepairStep | None:
         self.now_ms += after_ms
         o = observation(now_ms=self.now_ms, server=server, peers=self.list_peers(), has_streamed_wal=server.streaming)
-        o = replace(
-            o, **{"timeouts": scale_timeouts(TIMEOUTS, self.slowdown), "slowdown": self.slowdown} | self.changes
-        )
+        o = replace(o, timeouts=scale_timeouts(TIMEOUTS, self.slowdown), slowdown=self.slowdown, **self.changes)
         self.o = self.ladder.observe(o, evidence)
         return self.ladder.step
 
@@ -580,7 +578,9 @@ def test_failed_login_needs_only_the_latest_trial() -> None:
 def test_trials_begin_with_the_first_unfinished_start() -> None:
     ladder = RepairLadder()
     needs_trials = [ladder.needs_trials]
-    for event in (lambda: None, ladder.on_recovery_attempted, ladder.on_start_prevented, ladder.on_recovery_attempted):
+    attempt = ladder.on_recovery_attempted
+    events: list[Callable[[], None]] = [lambda: None, attempt, ladder.on_start_prevented, attempt]
+    for event in events:
         event()
         assert not ladder.observe(observation(server=STOPPED), NOTHING).is_repairing
         needs_trials.append(ladder.needs_trials)

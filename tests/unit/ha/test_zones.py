@@ -71,4 +71,5 @@ def test_standby_in_the_zone_of_the_primary_is_at_most_the_last_resort(
     policy: Policy, last_resort: set[Member]
 ) -> None:
     rule = ZoneRule(with_zones("aab", policy), NODES)
-    assert (rule.select("n1", {N2, N3}), rule.select("n1", {N2})) == ({N3}, last_resort)
+    assert rule.select("n1", {N2, N3}) == {N3}
+    assert rule.select("n1", {N2}) == last_resort
