@@ -29,20 +29,10 @@ from holdfast.features.deploy.kubernetes.rules import (
 from holdfast.features.deploy.kubernetes.types import Pod, Release, ReleaseState
 from holdfast.features.deploy.provision.rendering import render_tls
 from holdfast.system.security.pki import CertificateAuthority
+from tests.support.features.deploy.kubernetes import RELEASE
 from tests.support.project_files import ROOT
 
 CHART = ROOT / "packaging/helm/holdfast"
-RELEASE = Release(
-    name="pg",
-    instance="pg",
-    namespace="shop",
-    cluster_domain="cluster.local",
-    node_count=3,
-    storage={"db": "1Gi", "etcd": "1Gi"},
-    user="app",
-    database="app",
-    declaration={},
-)
 RESTORING = RELEASE.model_copy(update={"restore_source": "backups"})
 CREATED = ReleaseState(database="created", etcd="created", nodes=3, origin="")
 CLAIMS = [f"data-{node}" for node in RELEASE.nodes]
@@ -71,6 +61,13 @@ def test_restore_is_refused_unless_it_takes_place_or_already_has() -> None:
             plan_state(other, stored, CLAIMS)
     with pytest.raises(ConfigurationError, match="has not been restored"):
         plan_state(RELEASE, pending, CLAIMS)
+
+
+def test_release_without_volumes_takes_its_values_anew() -> None:
+    stored = ReleaseState(database="pending", etcd="created", nodes=1, origin="old")
+    assert plan_state(RELEASE, stored, []) == plan_state(RELEASE, None, [])
+    external = RELEASE.model_copy(update={"storage": {"db": "1Gi"}})
+    assert plan_state(external, stored, []).etcd == plan_state(external, None, CLAIMS).etcd == "external"
 
 
 def test_change_between_one_node_and_several_is_refused() -> None:
@@ -282,6 +279,28 @@ def test_restore_uses_the_settings_of_backups_but_not_their_secrets(
     agent = parse_settings(files["agent.toml"], NodeSettings, "", {"HOLDFAST__BACKUP__OPTIONS_FILE": "/options"})
     source = plan_restore_source(Release.model_validate_json(files["release.json"]), agent.get(BackupSettings))
     assert source.model_dump() == BackupSettings.model_validate(expected).model_dump()
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"repository": "s3://old/pg"}, _BUCKET | {"s3_ca_file": "/ca"}),
+        ({"repository": "s3://old/pg", "s3_endpoint": "https://s3", "s3_ca_file": ""}, _BUCKET),
+        (
+            {"repository": "s3://old/pg", "s3_endpoint": "https://far", "s3_ca_file": None},
+            _BUCKET | {"s3_endpoint": "https://far", "s3_region": "us-east-1"},
+        ),
+        ({"repository": "/nfs/pg"}, _SECOND),
+        ({"repository": "/nfs/pg", "key_file": "/old-key"}, {"repository": "/nfs/pg", "key_file": "/old-key"}),
+    ],
+)
+def test_source_of_a_restore_inherits_no_secret_of_the_release(given: dict[str, Any], expected: dict[str, Any]) -> None:
+    own = {"repository": "s3://new/pg", "s3_ca_file": "/ca", "key_file": "/etc/holdfast/backup-key", "second": _SECOND}
+    backup = BackupSettings.model_validate(_BUCKET | own)
+    source = plan_restore_source(RELEASE.model_copy(update={"restore_settings": given}), backup)
+    assert source.model_dump() == BackupSettings.model_validate(expected).model_dump()
+    with pytest.raises(ConfigurationError, match=r"restore\.settings\.ca"):
+        plan_restore_source(RELEASE.model_copy(update={"restore_settings": given | {"ca": "/ca"}}), backup)
 
 
 @needs_helm
