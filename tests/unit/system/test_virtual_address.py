@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.system.virtual_address import read_status, write_state
+from holdfast.core.model.topology import ProxyRecord
+from holdfast.system.virtual_address import is_holder, read_status, write_state
 
 
 def test_managed_address_has_a_problem_until_the_service_proves_otherwise(
@@ -26,6 +27,20 @@ def test_managed_address_has_a_problem_until_the_service_proves_otherwise(
     assert "manages 127.0.0.1" in str(read_status("127.0.0.2", config, runtime))
     write_state(IPv4Address("127.0.0.1"), None, runtime, is_delivered=False)
     assert "does not deliver" in str(read_status("127.0.0.1", config, runtime))
+    write_state(IPv4Address("203.0.113.9"), None, runtime, is_delivered=False)
+    assert read_status("203.0.113.9", config, runtime) == {"is_holder": False, "problem": None}
+    (runtime / "state.json").write_text("{}")
+    assert "could not read" in str(read_status("127.0.0.1", config, runtime))
+    write_state(IPv4Address("127.0.0.1"), "broken", runtime, is_delivered=False)
+    assert read_status("127.0.0.1", config, runtime) == {"is_holder": True, "problem": "broken"}
     later_s = time.monotonic() + 31
     monkeypatch.setattr(time, "monotonic", lambda: later_s)
     assert "has not checked" in str(read_status("127.0.0.1", config, runtime))
+
+
+@pytest.mark.parametrize(
+    ("address", "expected"), [("127.0.0.1:6432", True), ("203.0.113.9:6432", False), ("lb:6432", False)]
+)
+def test_host_is_the_holder_only_of_an_address_that_it_has(address: str, expected: bool) -> None:
+    proxies = [ProxyRecord("p", "", "", "", virtual_write_address=each) for each in (None, "balancer:6432", address)]
+    assert is_holder(proxies) is expected

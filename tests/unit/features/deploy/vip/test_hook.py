@@ -4,6 +4,7 @@ import os
 from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -43,6 +44,26 @@ async def test_hook_that_others_can_change_is_not_run(tmp_path: Path) -> None:
     (tmp_path / "hook").symlink_to("/bin/true")
     with pytest.raises(HostEnvironmentError, match="other than root"):
         await hook.run_hook(tmp_path / "hook", "show", timeout_s=10)
+
+
+@pytest.mark.parametrize("part", ["link", "real", "real/hook"])
+@pytest.mark.parametrize(("uid", "mode"), [(1, 0o755), (0, 0o775), (0, 0o757)])
+def test_link_target_and_their_directories_must_all_belong_to_root(
+    tmp_path: Path, part: str, uid: int, mode: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("link", "real"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "link/hook").symlink_to(tmp_path / "real/hook")
+    statuses: dict[Path, SimpleNamespace] = {}
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", lambda path: statuses.get(path, SimpleNamespace(st_uid=0, st_mode=0o755)))
+        with pytest.raises(FileNotFoundError):
+            hook.resolve_protected(tmp_path / "link/hook")
+        (tmp_path / "real/hook").touch()
+        assert hook.resolve_protected(tmp_path / "link/hook") == tmp_path / "real/hook"
+        statuses[tmp_path / part] = SimpleNamespace(st_uid=uid, st_mode=mode)
+        with pytest.raises(HostEnvironmentError, match=f"{part}$"):
+            hook.resolve_protected(tmp_path / "link/hook")
 
 
 @pytest.mark.parametrize(

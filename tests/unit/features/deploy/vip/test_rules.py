@@ -1,5 +1,6 @@
 """The interface, the router ID and the priority of a virtual address."""
 
+import re
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 import pytest
@@ -24,9 +25,38 @@ def test_foreign_or_reserved_address_is_refused(vip: str) -> None:
         rules.choose_interface(IPv4Address(vip), INTERFACES)
 
 
+def test_routed_interface_has_the_declared_address_and_admits_other_subnets() -> None:
+    vip, own, loopback, far = map(IPv4Address, ("10.9.0.1", "10.0.0.1", "127.0.1.1", "10.5.0.1"))
+    interfaces = [rules.Interface("lo", IPv4Interface("127.0.1.1/8")), *INTERFACES]
+    chosen = rules.choose_routed_interface(vip, {own, loopback}, interfaces)
+    assert chosen == rules.Interface("eth1", INTERFACES[2].address, is_routed=True)
+    assert [chosen.admits(peer) for peer in (far, own, loopback)] == [True, False, False]
+    assert ["ttl" in rules.render_filter(vip, each) for each in (chosen, INTERFACES[2])] == [False, True]
+    for known in ({own, vip}, {loopback}):
+        with pytest.raises(HostEnvironmentError):
+            rules.choose_routed_interface(vip, known, interfaces)
+
+
+def test_filter_fences_a_holder_before_a_takeover_and_matches_its_router() -> None:
+    vip = IPv4Address("10.0.0.9")
+    lines = rules.render_keepalived(vip, INTERFACES[2], [], "priority", "fifo").splitlines()
+    config = dict(line.split() for line in lines if len(line.split()) == 2)
+    script = rules.render_filter(vip, INTERFACES[2])
+    timeouts_ms = {name: int(value) for name, value in re.findall(r"set (\w+) .* (\d+)ms", script)}
+    takeover_ms = round(1000 * float(config["advert_int"]) * int(config["down_timer_adverts"]))
+    assert timeouts_ms["fenced"] < timeouts_ms["lease"] == takeover_ms < 1000
+    assert 1 <= int(config["virtual_router_id"]) <= 255
+    for text in (script, rules.render_marking(vip)):
+        assert f"@nh,168,8 {config['virtual_router_id']} @nh,224,32 {int(vip)}" in text
+
+
 def test_clusters_in_one_subnet_are_different_routers() -> None:
     subnet = IPv4Network("10.0.0.0/18")
-    assert len(set(map(rules.identify_router, subnet))) == subnet.num_addresses
+    routers = set(map(rules.identify_router, subnet))
+    assert len(routers) == subnet.num_addresses
+    assert {router_id for _, router_id in routers} == set(range(1, 256))
+    groups = {rules.identify_router(IPv4Address(255 * block))[0] for block in range(200)}
+    assert groups == {f"224.0.0.{number}" for number in range(151, 251)}  # all hosts and releases must agree
 
 
 def test_priorities_are_distinct_and_place_the_primary_last() -> None:
