@@ -20,9 +20,11 @@ from holdfast.features.deploy.apply.types import (
     ExistingDatabase,
     ExistingRole,
     ExtensionCatalog,
+    ExtensionPlacement,
     InstalledExtension,
     MemberChange,
     ParameterType,
+    RoleChange,
     SharedCatalog,
 )
 
@@ -129,19 +131,112 @@ def test_role_keeps_omitted_attributes_and_superusers_are_refused() -> None:
             object_rules.plan_roles({name: DeclaredRole(member_of=(group,))}, existing, {})
 
 
-def test_database_with_another_encoding_or_locale_is_refused() -> None:
-    database = ExistingDatabase("postgres", -1, "UTF8", ("en_US.UTF-8",))
+@pytest.mark.parametrize(
+    ("name", "declared", "expected", "keys"),
+    [
+        ("app", {"login": True, "createdb": False, "connection_limit": 5, "member_of": ("g",)}, None, ""),
+        ("app", {"login": False, "inherit": True}, {"flags": {"login": False, "inherit": True}}, ".login .inherit"),
+        ("app", {"connection_limit": 0}, {"connection_limit": 0}, ".connection_limit"),
+        ("app", {"member_of": ("h",)}, {"grants": ("h",), "revocations": ("g",)}, ".member_of .member_of"),
+        ("new", {"inherit": True, "connection_limit": -1}, {"is_new": True, "secret": "s"}, " .password_file"),
+    ],
+)
+def test_role_change_has_only_the_differences(
+    name: str, declared: dict[str, Any], expected: dict[str, Any] | None, keys: str
+) -> None:
+    existing = {"app": ExistingRole(("login",), False, 5, ("g",)), "g": ExistingRole(), "h": ExistingRole()}
+    changes = object_rules.plan_roles({name: DeclaredRole(**declared)}, existing, {"new": "s"})
+    assert changes == ([] if expected is None else [RoleChange(name, **expected)])
+    described = [each.key for change in changes for each in object_rules.describe_role_change(change)]
+    assert " ".join(described).replace(f"roles.{name}", "") == keys
+
+
+def test_other_roles_with_access_to_a_declared_one_are_reported() -> None:
+    existing = {
+        "app": ExistingRole(member_of=("owner",)),
+        "creator": ExistingRole(admin_of=("app",)),
+        "dba": ExistingRole(is_superuser=True, member_of=("app",)),
+        "guest": ExistingRole(member_of=("owner", "other")),
+        "owner": ExistingRole(admin_of=("app",)),
+    }
+    kept = object_rules.find_kept_members({"app": DeclaredRole(), "owner": DeclaredRole()}, existing)
+    grants = [(each.key, each.description.split("'")[1]) for each in kept]
+    assert grants == [("roles.app", "creator"), ("roles.owner", "guest"), ("roles.app", "owner")]
+    with pytest.raises(ConfigurationError, match='"absent" does not exist'):
+        object_rules.plan_roles({"app": DeclaredRole(member_of=("absent",))}, existing, {})
+
+
+@pytest.mark.parametrize(
+    ("name", "declared", "expected"),
+    [
+        ("app", {"encoding": "utf-8", "locale": "en_US.utf8", "owner": "old", "connection_limit": -1}, {}),
+        ("app", {"owner": "declared", "connection_limit": 0}, {"owner": "declared", "connection_limit": 0}),
+        ("app", {"owner": "absent"}, "app.owner"),
+        ("app", {"encoding": "sjis"}, "app.encoding"),
+        ("app", {"encoding": "latin1"}, "app.encoding"),
+        ("app", {"locale": "C"}, "app.locale"),
+        ("mixed", {"locale": "C"}, "mixed.locale"),
+        ("dropped", {}, "dropped"),
+        ("closed", {}, {}),
+        ("closed", {"extensions": ["citext"]}, "closed.extensions"),
+        ("new", {"encoding": "utf-8", "locale": "en_US.utf8", "owner": "old"}, {"owner": "old"}),
+        ("new", {"locale": "POSIX"}, {"encoding": "UTF8", "locale": "POSIX"}),
+        ("new", {"encoding": "latin1", "locale": "C"}, {"encoding": "LATIN1", "locale": "C"}),
+        ("new", {"encoding": "latin1"}, "new.locale"),
+        ("new", {"encoding": "latin1", "locale": "en_US.utf8"}, "new.locale"),
+        ("new", {"locale": "xx"}, "new.locale"),
+    ],
+)
+def test_database_is_changed_only_in_what_can_be_altered(
+    name: str, declared: dict[str, Any], expected: dict[str, Any] | str
+) -> None:
+    database = ExistingDatabase("old", -1, "UTF8", ("en_US.UTF-8",))
+    databases = {
+        "app": database,
+        "template1": database,
+        "mixed": replace(database, locales=("C", "en_US.UTF-8")),
+        "dropped": replace(database, connection_limit=-2),
+        "closed": replace(database, allows_connections=False),
+    }
     encodings = {"utf-8": "UTF8", "latin1": "LATIN1"}
-    catalog = SharedCatalog({}, {"app": database, "template1": database}, encodings, (("en_US.utf8", "UTF8"),))
+    catalog = SharedCatalog({"old": ExistingRole()}, databases, encodings, (("en_US.utf8", "UTF8"), ("C", "")))
+    arguments = name, DeclaredDatabase.model_validate(declared), catalog, ["declared"]
+    if isinstance(expected, str):
+        with pytest.raises(ConfigurationError, match=f"^databases.{expected}: "):
+            object_rules.plan_database(*arguments)
+        return
+    change = object_rules.plan_database(*arguments)
+    assert change == DatabaseChange(name, is_new=name == "new", **expected)
+    keys = {each.key.removeprefix(f"databases.{name}") for each in object_rules.describe_database_change(change)}
+    assert keys == {f".{key}" for key in expected} | ({""} if change.is_new else set())
 
-    def plan(name: str, **values: Any) -> DatabaseChange:
-        return object_rules.plan_database(name, DeclaredDatabase(**values), catalog, ())
 
-    assert plan("app", encoding="utf-8", locale="en_US.utf8") == DatabaseChange("app")
-    with pytest.raises(ConfigurationError, match=r"app\.locale: .* cannot be changed"):
-        plan("app", locale="C")
-    with pytest.raises(ConfigurationError, match=r"new\.locale"):
-        plan("new", encoding="latin1", locale="en_US.utf8")
+@pytest.mark.parametrize(
+    ("control", "schema", "expected"),
+    [
+        ({"is_trusted": True}, None, ExtensionPlacement("public", is_staged=False)),
+        ({"is_relocatable": True}, None, ExtensionPlacement("public", is_staged=True)),
+        ({"is_relocatable": True}, "own", ExtensionPlacement("own", is_staged=False)),
+        ({}, "own", ExtensionPlacement("own", is_staged=False)),
+        ({"schema": "pg_catalog"}, None, ExtensionPlacement("pg_catalog", is_staged=False)),
+        ({}, None, 'searches schema "public"'),
+        ({"is_relocatable": True, "requires": ("base",)}, "own", 'searches schema "public"'),
+        ({"schema": "fixed"}, "own", 'must be in schema "fixed"'),
+        ({"is_trusted": True}, "pg_temp", "reserved"),
+        (None, None, "not available"),
+    ],
+)
+def test_script_of_an_untrusted_extension_searches_no_schema_of_another_role(
+    control: dict[str, Any] | None, schema: str | None, expected: ExtensionPlacement | str
+) -> None:
+    available = {} if control is None else {"e": AvailableExtension("1", **control)}
+    catalog = ExtensionCatalog(available, {"base": InstalledExtension("1", "public")}, ("public",), ("public",))
+    if isinstance(expected, ExtensionPlacement):
+        assert object_rules.place_extension("app", "e", schema, catalog) == expected
+        catalog = replace(catalog, untrusted_triggers=("audit",))
+        expected = 'event trigger "audit"'
+    with pytest.raises(ConfigurationError, match=expected):
+        object_rules.place_extension("app", "e", schema, catalog)
 
 
 def test_extensions_follow_their_requirements_and_are_never_updated() -> None:
@@ -155,6 +250,9 @@ def test_extensions_follow_their_requirements_and_are_never_updated() -> None:
         object_rules.plan_extensions("app", declared, replace(catalog, untrusted_schemas=("public",)))
     outdated = replace(catalog, installed={"base": InstalledExtension("1", "other")})
     assert object_rules.plan_extensions("app", declared[1:], outdated) == ()
+    elsewhere = DeclaredDatabase.model_validate({"extensions": [{"name": "base", "schema": "public"}]}).extensions
+    with pytest.raises(ConfigurationError, match='is in schema "other"'):
+        object_rules.plan_extensions("app", elsewhere, outdated)
     (kept,) = object_rules.find_kept_versions("app", declared, outdated)
     assert kept.description == "base 1 is not updated to 2"
 
