@@ -2,9 +2,12 @@
 
 import asyncio
 import os
+import shutil
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 from click.testing import CliRunner
 from hypothesis import given
@@ -14,11 +17,13 @@ from holdfast.core.config.settings import NodeSettings, parse_settings
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.volume_growth import plan_growth
 from holdfast.features.backup.commands.restore import restore
+from holdfast.features.deploy import privileged_service
 from holdfast.features.deploy.privileged_service import Helper, HelperSettings
 from holdfast.features.incident.commands.snapshot import btrfs_snapshot
 from holdfast.features.monitoring.response.volumes import check_hooks
 from holdfast.postgres.snapshots import select_expired
 from holdfast.system import helper_client
+from holdfast.system.commands import CommandResult
 from tests.support.agent.firewall_probe import CONFIG, Agent
 
 RULES = {"port": 5432, "host": None, "investigator_addresses": ()}
@@ -49,6 +54,56 @@ async def test_request_beyond_the_settings_is_refused(
     async with await asyncio.start_unix_server(Helper(lambda: settings).serve, "socket"):
         with pytest.raises(HostEnvironmentError, match=message):
             await helper_client.ask_helper(body, 30)
+
+
+@pytest.mark.parametrize(
+    ("used_percent", "device_gib", "ceiling_gib", "script", "targets_gib", "error"),
+    [
+        (79, 2, 9, "grows", [], None),
+        (80, 2, 9, "grows", [3], None),
+        (80, 4, 4, "grows", [4], None),
+        (80, 1, 9, "grows", [], "other devices"),
+        (80, 5, 4, "grows", [], "ceiling"),
+        (80, 2, 2, "does nothing", [2], "ceiling"),
+        (80, 2, 9, "does nothing", [3], "no larger"),
+        (80, 2, 9, "fails", [3], "failed"),
+    ],
+)
+async def test_volume_grows_only_if_it_is_full_and_success_is_verified(
+    used_percent: int,
+    device_gib: int,
+    ceiling_gib: int,
+    script: str,
+    targets_gib: list[int],
+    error: str | None,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    usage = SimpleNamespace(total=2 << 30, used=used_percent, free=100 - used_percent)
+    commands = []
+
+    async def run_script(command: list[str], *arguments: object) -> CommandResult:
+        commands.append(command)
+        usage.total = int(command[-1]) if script == "grows" else usage.total
+        return CommandResult(script != "fails", "")
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "device").touch()
+    os.truncate("device", device_gib << 30)
+    monkeypatch.setattr(helper_client, "SOCKET_PATH", Path("socket"))
+    mount = SimpleNamespace(mountpoint="/volume", fstype="xfs", device="device")
+    monkeypatch.setattr(psutil, "disk_partitions", lambda all: [mount])
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(**vars(usage)))
+    monkeypatch.setattr(privileged_service, "run_command", run_script)
+    settings = HelperSettings(cluster="main", node="n1", ceiling_bytes={"/volume": ceiling_gib << 30})
+    async with await asyncio.start_unix_server(Helper(lambda: settings).serve, "socket"):
+        if error is None:
+            await helper_client.ask_helper({"grow": "/volume"}, 30)
+        else:
+            with pytest.raises(HostEnvironmentError, match=error) as refusal:
+                await helper_client.ask_helper({"grow": "/volume"}, 30)
+            assert isinstance(refusal.value, helper_client.CeilingError) == (error == "ceiling")
+    assert commands == [[str(settings.grow_script), "/volume", "xfs", "device", str(gib << 30)] for gib in targets_gib]
 
 
 @given(SIZES, SIZES, SIZES)

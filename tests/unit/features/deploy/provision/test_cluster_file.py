@@ -15,8 +15,10 @@ from click.testing import CliRunner
 
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.deploy.commands.init import init
+from holdfast.features.deploy.provision.certificates import MEMBER_NAME
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.renewal import CertificateFile
+from holdfast.system.security.tls import PROXY_NAME
 from tests.support.project_files import ROOT
 from tests.support.provision.cluster_file import declare_hosts, edit, read_tree, remove_records, run_init
 
@@ -83,11 +85,48 @@ def test_certificates_are_renewed_when_due_or_after_a_change_of_the_validity(dir
     assert [count_renewed(certificates={"validity_days": 400}) for _ in range(2)] == [8, 0]
 
 
+def test_supplied_certificate_is_replaced_only_by_a_later_one_with_the_same_access(tmp_path: Path) -> None:
+    authority = CertificateAuthority.create("own")
+    (tmp_path / "ca.crt").write_text(authority.certificate_pem)
+
+    def supply(holder: str, *names: str, days: int = 90) -> None:
+        issued = authority.issue(holder, names, days)
+        (tmp_path / f"{holder}.crt").write_text(issued.certificate_pem)
+        (tmp_path / f"{holder}.key").write_text(issued.key_pem)
+
+    def update() -> list[str]:
+        keys: dict[str, Any] = {"hosts": declare_hosts(1), "certificates": {"directory": str(tmp_path)}}
+        return [name for name in run_init(tmp_path / "cluster", **keys).files if name.endswith(".crt")]
+
+    supply("n1", "127.78.0.1", MEMBER_NAME)
+    supply("n1_proxy", "127.78.0.1", PROXY_NAME)
+    supply("operator")
+    update()
+    (tmp_path / "operator.crt").unlink()
+    assert update() == []
+    former = {path: path.read_text() for path in tmp_path.glob("n1.*")}
+    supply("n1", "127.78.0.1", days=91)
+    with pytest.raises(ConfigurationError, match="access to etcd"):
+        update()
+    supply("n1", "127.78.0.1", MEMBER_NAME, days=91)
+    assert update() == ["hosts/n1/config/tls.crt"]
+    for path, text in former.items():
+        path.write_text(text)
+    assert update() == []
+    with pytest.raises(ConfigurationError, match="no CA: supply the certificate of n2"):
+        run_init(tmp_path / "cluster")
+    (tmp_path / "n1.crt").write_text("damaged")
+    with pytest.raises(ConfigurationError, match=r"cannot use .*n1\.crt"):
+        update()
+
+
 def test_certificate_of_another_ca_is_not_replaced_and_an_untrusted_one_is_not_issued(directory: Path) -> None:
     shutil.rmtree(directory / "ca")
     CertificateAuthority.create("main").save(directory / "ca")
     plan = run_init(directory, now=datetime.now(UTC) + timedelta(days=800))
     assert (plan.files, len(plan.warnings)) == ({}, 8)
+    with pytest.raises(ConfigurationError, match="for the new address"):
+        run_init(directory, vip="10.0.0.9")
     (directory / "hosts/n1/config/tls.crt").unlink()
     with pytest.raises(ConfigurationError, match="lacks the CA"):
         run_init(directory)
@@ -111,6 +150,15 @@ def test_certificate_of_another_ca_is_not_replaced_and_an_untrusted_one_is_not_i
         ({"hosts": declare_hosts(4, 5, 6), "allow": ("hosts",)}, "a node must remain"),
         ({"backup": None, "allow": ("vip", "hosts")}, "--allow-change backup"),
         ({"members": {"nodes": ["n1"]}}, "the hosts imply them"),
+        ({"adopt": "srv"}, "absolute path"),
+        ({"adopt": "/srv", "initdb_options": ["--no-locale"]}, "omit the options of initdb"),
+        ({"standby_of": "/home", "initdb_options": ["--no-locale"]}, "omit the options of initdb"),
+        ({"standby_of": "/home", "adopt": "/srv"}, "is cloned"),
+        ({"standby_of": "/home", "superuser_password_file": "/password"}, "is cloned"),
+        ({"standby_of": "/home"}, "standby_of: applies only to a new cluster"),
+        ({"hosts": declare_hosts(1, 2, 3) | {"ca": {"address": "127.78.0.9"}}}, "hosts.ca: the name is reserved"),
+        ({"vip_hook": "/nowhere"}, "vip_hook: could not read"),
+        ({"backup": {"repository": "/backups", "s3_region": "eu"}}, "s3://"),
     ],
 )
 def test_unsafe_change_is_refused(tmp_path: Path, keys: dict[str, Any], message: str) -> None:

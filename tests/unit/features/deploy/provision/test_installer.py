@@ -1,23 +1,32 @@
 """The program of ``install.sh``, below a temporary root directory. tests/extended/hosts runs it under systemd."""
 
 import itertools
+import json
 import os
+import pwd
+import re
 import shutil
 import socket
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from holdfast.features.deploy.provision import installer
-from holdfast.features.deploy.provision.installer import Installer, InstallError
+from holdfast.features.deploy.provision.installer import Installer, InstallError, run_program
 from holdfast.system.security import pki
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.renewal import CertificateFile
 from tests.support.provision.cluster_file import declare_hosts, edit, read_tree, remove_records, run_init
 
 VIP = "10.0.0.9"
+
+type Script = Callable[..., tuple[int, str, str]]
 
 
 class Machine:
@@ -30,6 +39,8 @@ class Machine:
         self.running: dict[str, dict[str, str]] = {}
         self.restarts: list[str] = []
         self.steps_left = -1
+        self.outputs: dict[str, str | InstallError] = {"id -u": "0"}
+        """The results of the commands with these beginnings."""
 
     def count_step(self) -> None:
         self.steps_left -= 1
@@ -37,9 +48,15 @@ class Machine:
             raise InterruptedError
 
     def run_program(self, *command: str, user: str | None = None) -> str:
+        for start, output in self.outputs.items():
+            if " ".join(command).startswith(start):
+                if isinstance(output, InstallError):
+                    raise output
+                return output
         match command:
-            case ("id", "-u"):
-                return "0"
+            case ("touch", path):
+                assert (user, "holdfast-agent" in self.running) == ("postgres", False)
+                Path(path).touch()
             case ("systemctl", "show", *_, unit):
                 return str(int(unit in self.running))
             case ("systemctl", "enable", *units):
@@ -348,3 +365,194 @@ def test_agent_that_has_not_created_the_cluster_gets_a_correction_at_once(machin
     run_init(machine.directory, created=False)
     assert machine.install().pending_restart == []
     assert "locale=xx" not in machine.running["holdfast-agent"]["agent.toml"]
+
+
+@pytest.fixture
+def run_script(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Iterator[Script]:
+    """Return a function that runs ``install.sh``, and returns its exit status, output and errors."""
+
+    def run(*options: str) -> tuple[int, str, str]:
+        with closing(Installer(machine.directory / "hosts/n1", machine.root)) as opened:
+            monkeypatch.setattr(installer, "Installer", lambda source: opened)
+            monkeypatch.setattr(sys, "argv", ["install.sh", *options])
+            return installer.main(), *capsys.readouterr()
+
+    mask = os.umask(0o077)
+    yield run
+    os.umask(mask)
+
+
+def test_check_lists_the_changes_that_the_script_then_makes(machine: Machine, run_script: Script) -> None:
+    status, listed, _ = run_script("--check")
+    assert (status, machine.root.exists(), machine.running) == (0, False, {})
+    assert run_script() == (0, listed.replace("would ", ""), "")
+    assert "start holdfast-etcd\n" in listed
+    assert (machine.root / "etc/systemd").stat().st_mode & 0o777 == 0o755
+    assert run_script() == (0, "nothing to change\n", "")
+    run_init(machine.directory, hosts=declare_hosts(1, 2, 3, 4))
+    checked = json.loads(run_script("--check", "--json")[1])
+    assert (checked["changed"], checked["pending_restart"]) == (True, ["agent"])
+    assert json.loads(run_script("--json")[1]) == checked
+    assert run_script()[1].startswith("pending restart: agent.")
+    run_script("--restart")
+    unchanged = {"changed": False, "changes": [], "warnings": [], "has_data": False, "pending_restart": []}
+    assert (json.loads(run_script("--json")[1]), machine.restarts) == (unchanged, ["agent"])
+    with pytest.raises(SystemExit):
+        run_script("--check", "--certificates")
+
+
+@pytest.mark.parametrize(
+    ("options", "outputs", "missing", "status", "fact"),
+    [
+        ((), {"id -u": "1000"}, "", 2, "as root"),
+        (("--certificates",), {}, "", 2, "not installed"),
+        ((), {}, "holdfast", 2, "holdfast was not found"),
+        ((), {}, "etcd", 2, "etcd was not found"),
+        ((), {}, "nft", 2, "nftables"),
+        ((), {"holdfast run vip --check": InstallError("no keepalived")}, "", 2, "no keepalived"),
+        ((), {"systemctl start": InstallError("no start")}, "", 1, "no start"),
+    ],
+)
+def test_exit_status_2_means_that_nothing_was_changed(
+    machine: Machine,
+    run_script: Script,
+    options: tuple[str, ...],
+    outputs: dict[str, str | InstallError],
+    missing: str,
+    status: int,
+    fact: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run_init(machine.directory, vip=VIP, hooks={"firewall": True})
+    monkeypatch.setattr(installer, "find_program", lambda name: None if name == missing else f"/usr/bin/{name}")
+    machine.outputs |= outputs
+    result = run_script(*options)
+    assert (result[:2], fact in result[2], machine.root.exists()) == ((status, ""), True, status == 1)
+
+
+def test_etcd_without_the_security_fixes_of_its_series_is_reported(machine: Machine, run_script: Script) -> None:
+    secure = json.loads((machine.directory / "hosts/n1/manifest.json").read_text())["secure_etcd_releases"]
+    series, patch = re.findall(r"(\d+\.\d+)\.(\d+)", secure)[0]
+    for version, is_reported in ((f"{series}.{int(patch) - 1}", True), (f"{series}.{patch}", False), ("9.0.0", False)):
+        machine.outputs["etcd --version"] = f"etcd Version: {version}"
+        status, _, errors = run_script()
+        assert (status, f"etcd {version} " in errors, bool(errors)) == (0, is_reported, is_reported)
+
+
+def test_cluster_is_requested_once_and_never_beside_data(machine: Machine) -> None:
+    shutil.rmtree(machine.directory)
+    run_init(machine.directory, created=False)
+    request = machine.root / "var/lib/holdfast/state/bootstrap"
+    (machine.root / "var/lib/holdfast/data/lost+found").mkdir(parents=True)
+    machine.install()
+    assert [path.stat().st_mode & 0o777 for path in machine.root.glob("var/lib/holdfast/data/**")] == [0o700] * 2
+    assert not request.exists()
+    assert machine.install(bootstrap=True).changes == ["create the cluster"]
+    assert (request.exists(), "holdfast-agent" in machine.running) == (True, True)
+    assert machine.install(bootstrap=True).changes == []
+    request.unlink()
+    (machine.root / "var/lib/holdfast/data/base").mkdir()
+    machine.assert_refused("no cluster is created", bootstrap=True)
+    assert machine.install().has_data
+
+
+@pytest.mark.parametrize(
+    ("uid", "mode", "facts", "outcome"),
+    [
+        (0, 0o755, "mounted", "claimed"),
+        (0, 0o755, "", "mount the backup volume"),
+        (0, 0o755, "user", "mount the backup volume"),
+        (0, 0o755, "mounted, used", "mount the backup volume"),
+        (0, 0o775, "mounted", "accepted"),
+        (0, 0o757, "mounted, user, writable", "accepted"),
+        (26, 0o700, "mounted", "accepted"),
+        (26, 0o700, "mounted, user", "mount the backup volume"),
+        (26, 0o700, "mounted, used, user", "user ID 26"),
+        (26, 0o700, "mounted, used, user, writable", "accepted"),
+    ],
+)
+def test_repository_is_claimed_only_if_it_is_a_new_volume(
+    machine: Machine, tmp_path: Path, uid: int, mode: int, facts: str, outcome: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_status(path: Any, stat: Any = os.stat, **options: Any) -> Any:
+        return SimpleNamespace(st_uid=uid, st_mode=0o40000 | mode) if path == str(repository) else stat(path, **options)
+
+    repository = tmp_path / "backups"
+    run_init(machine.directory, backup={"repository": str(repository)})
+    machine.assert_refused("mount the backup volume")
+    (repository / ("archive" if "used" in facts else "lost+found")).mkdir(parents=True)
+    repository.chmod(mode)
+    monkeypatch.setattr(os, "stat", read_status)
+    monkeypatch.setattr(installer, "_is_mount_point", lambda _: "mounted" in facts)
+    monkeypatch.setattr(installer, "_has_user", lambda _: "user" in facts)
+    machine.outputs["test -w"] = "" if "writable" in facts else InstallError()
+    if outcome in ("claimed", "accepted"):
+        is_listed = any(str(repository) in change for change in machine.install().changes)
+        assert (is_listed, repository.lstat().st_mode & 0o777) == (
+            (True, 0o700) if outcome == "claimed" else (False, mode)
+        )
+    else:
+        machine.assert_refused(outcome)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "is_refused"),
+    [(["127.0.1.1", "::1", "::ffff:127.0.0.1"], True), ([], True), (["127.0.1.1", "::10"], False)],
+)
+def test_name_must_resolve_to_an_address_for_other_hosts(
+    machine: Machine, tmp_path: Path, addresses: list[str], is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resolve(name: str, port: int | None, **options: object) -> list[Any]:
+        if not addresses:
+            raise socket.gaierror
+        return [(0, 0, 0, "", (address, 0)) for address in addresses if port is None]
+
+    machine.directory = run_init(tmp_path / "other", hosts={"n1": {"address": "db.example.com"}}).directory
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    if is_refused:
+        machine.assert_refused("db.example.com does not resolve")
+    else:
+        machine.install()
+
+
+def test_adopted_host_starts_only_etcd_and_an_agent_restarts_only_as_a_member(machine: Machine) -> None:
+    shutil.rmtree(machine.directory)
+    run_init(machine.directory, adopt="/srv/data", vip=VIP)
+    run = machine.install()
+    assert (list(machine.running), run.has_data) == (["holdfast-etcd"], True)
+    assert sorted(re.findall(r"holdfast-(\w+)", run.warnings[0])) == ["agent", "proxy", "vip"]
+    machine.running |= {"holdfast-agent": {}, "holdfast-proxy": {}}
+    assert machine.install().changes == ["enable holdfast-vip", "start holdfast-vip"]
+    run_init(machine.directory, adopt="/srv/data", vip=VIP, hosts=declare_hosts(1, 2, 3, 4))
+    machine.outputs["holdfast node restart"] = InstallError("no primary")
+    with pytest.raises(InstallError, match="no primary"):
+        machine.install(restart=True)
+    machine.outputs["holdfast node restart"] = InstallError("there is no node n1; name one")
+    run = machine.install(restart=True)
+    assert (run.pending_restart, len(run.warnings)) == (["agent"], 1)
+
+
+def test_damaged_source_is_refused(machine: Machine) -> None:
+    config = machine.directory / "hosts/n1/config"
+    shutil.copy(config / "proxy.key", config / "tls.key")
+    machine.assert_refused("tls.crt does not match its key")
+    (config / "keys").mkdir()
+    shutil.copy(config / "proxy.key", config / "keys")
+    machine.assert_refused("in a subdirectory")
+
+
+def test_program_gets_no_variable_or_directory_of_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SECRET", "secret")
+    assert run_program("sh", "-c", 'echo "$SECRET$PWD $LANG"', user=pwd.getpwuid(os.geteuid()).pw_name) == "/ C.UTF-8\n"
+    with pytest.raises(InstallError, match=r"failed: reason$"):
+        run_program("sh", "-c", "echo other; echo reason >&2; exit 3")
+
+
+def test_access_matches_only_the_same_owner_group_and_mode(tmp_path: Path) -> None:
+    with (tmp_path / "file").open("w") as file:
+        installer.Access(pwd.getpwuid(os.geteuid()).pw_name, "", 0o640).apply(file.fileno())
+        status = os.fstat(file.fileno())
+    others = [("", "", 0o640), ("", "", 0o600), ("no such user", "", 0o640), ("", "no such group", 0o640)]
+    assert [installer.Access(*access).matches(status) for access in others] == [True, False, False, False]
