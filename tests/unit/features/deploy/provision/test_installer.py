@@ -343,7 +343,9 @@ def test_renewal_installs_only_certificates_and_starts_nothing(machine: Machine)
 
 def test_no_service_is_started_during_a_restore(machine: Machine) -> None:
     machine.install()
-    (machine.root / "var/lib/holdfast-install/restores.json").write_text('[{"is_stopped": true}]')
+    (machine.root / "var/lib/holdfast-install/restores.json").write_text(
+        '[{"is_stopped": false}, {"is_stopped": true}]'
+    )
     machine.assert_refused("a restore is unfinished")
 
 
@@ -389,6 +391,7 @@ def test_check_lists_the_changes_that_the_script_then_makes(machine: Machine, ru
     assert (status, machine.root.exists(), machine.running) == (0, False, {})
     assert run_script() == (0, listed.replace("would ", ""), "")
     assert "start holdfast-etcd\n" in listed
+    assert (machine.root / "var/lib/holdfast").stat().st_mode & 0o777 == 0o700
     assert (machine.root / "etc/systemd").stat().st_mode & 0o777 == 0o755
     assert run_script() == (0, "nothing to change\n", "")
     run_init(machine.directory, hosts=declare_hosts(1, 2, 3, 4))
@@ -532,6 +535,17 @@ def test_adopted_host_starts_only_etcd_and_an_agent_restarts_only_as_a_member(ma
     machine.outputs["holdfast node restart"] = InstallError("there is no node n1; name one")
     run = machine.install(restart=True)
     assert (run.pending_restart, len(run.warnings)) == (["agent"], 1)
+
+
+def test_etcd_is_reported_until_the_operator_has_restarted_it(machine: Machine) -> None:
+    machine.install()
+    edit(machine.directory / "hosts/n1/config/etcd.env", "GOGC=40", "GOGC=50")
+    run_init(machine.directory)
+    for _ in range(2):
+        (warning,) = machine.install(restart=True).warnings
+        assert ("restart holdfast-etcd" in warning, machine.restarts) == (True, [])
+    machine.outputs["systemctl show --property=MainPID --value holdfast-etcd"] = "2"
+    assert machine.install().warnings == []
 
 
 def test_damaged_source_is_refused(machine: Machine) -> None:
