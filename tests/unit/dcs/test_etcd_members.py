@@ -246,7 +246,7 @@ def test_local_member_is_found_only_if_it_is_a_current_one_of_this_etcd(local: L
 def test_process_is_found_by_its_name_and_address(tmp_path: Path, name: str) -> None:
     url = f"https://{os.getpid()}.invalid:2379"
     (tmp_path / name).symlink_to(str(shutil.which("sh")))
-    command = [tmp_path / name, "-c", "echo; read -r line"]
+    command = [str(tmp_path / name), "-c", "echo; read -r line"]
     environment = {"ETCD_ADVERTISE_CLIENT_URLS": url}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as process:
         assert process.stdout is not None
