@@ -50,8 +50,8 @@ class Response:
         return clone(self.body)
 
 
-def clone(value: Any) -> Any:
-    return marshal.loads(marshal.dumps(value))  # several times faster than deepcopy
+def clone(value: Object) -> Object:
+    return cast(Object, marshal.loads(marshal.dumps(value)))  # several times faster than deepcopy
 
 
 def later(action: Callable[..., object], *arguments: object, delay_s: float = STEP_S) -> None:

@@ -198,7 +198,7 @@ async def test_job_that_is_killed_after_any_change_is_completed_by_the_next(
     former: Release | None, release: Release, revision: str
 ) -> None:
     start = Installation() if former is None else await _install(former)
-    start.primary = former and former.nodes[-1]
+    start.primary = None if former is None else former.nodes[-1]
     for count in itertools.count(1):
         installation = Installation()
         installation.objects = start.select("")

@@ -29,6 +29,7 @@ from holdfast.features.deploy.kubernetes.rules import (
 from holdfast.features.deploy.kubernetes.types import Pod, Release, ReleaseState
 from holdfast.features.deploy.provision.rendering import render_tls
 from holdfast.system.security.pki import CertificateAuthority
+from tests.support.agent.firewall_probe import CONFIG
 from tests.support.features.deploy.kubernetes import RELEASE
 from tests.support.project_files import ROOT
 
@@ -112,6 +113,13 @@ def test_change_to_external_etcd_is_refused() -> None:
 def test_one_pod_is_replaced_at_a_time(changes: dict[str, Any], primary: str | None, expected: str | None) -> None:
     chosen = choose_pod_to_replace([replace(pod, **changes.get(pod.name, {})) for pod in PODS], primary)
     assert (chosen and chosen.name) == expected
+
+
+@pytest.mark.parametrize(("release", "key"), [(RELEASE, "proxy.settings"), (RESTORING, "restore.settings.ca")])
+def test_source_is_checked_only_for_a_restore(release: Release, key: str) -> None:
+    files = {"agent.toml": CONFIG.format(directory="/state"), "proxy.toml": ""}
+    with pytest.raises(ConfigurationError, match=key):
+        check_values(release.model_copy(update={"restore_settings": {"repository": "/old", "ca": "/ca"}}), files)
 
 
 def test_sizes_are_compared_across_units() -> None:

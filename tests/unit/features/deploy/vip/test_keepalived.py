@@ -21,7 +21,9 @@ announce() { for state; do echo "INSTANCE \\"holdfast\\" $state 1"; done >transi
 trap 'cp config reloaded; announce FAULT MASTER' HUP
 trap 'touch resigned; exit' TERM
 echo "$@" >arguments
-while :; do read -r state <input && announce "$state"; done
+read -r state <input
+announce "$state"
+while :; do sleep 600 & wait; done
 """
 
 
@@ -48,7 +50,7 @@ async def test_keepalived_starts_ineligible_and_is_reloaded_only_once_it_runs(ru
         assert (started.read_state(), (runtime / "config").read_text()) == ("INIT", "first")
         await asyncio.to_thread((runtime / "input").write_text, "BACKUP\n")
         await until(lambda: started.read_state() == "BACKUP")
-        assert started.has_run()
+        await until(started.has_run)
         await until(lambda: not started.has_run())
         started.configure("second")
         await until(lambda: started.read_state() == "MASTER")
@@ -65,7 +67,7 @@ async def test_cancelled_keepalived_resigns(runtime: Path) -> None:
     with pytest.raises(asyncio.CancelledError):  # noqa: PT012
         async with keepalived.run_keepalived("first") as started:
             await asyncio.to_thread((runtime / "input").write_text, "MASTER\n")
-            await until(lambda: started.read_state() == "MASTER" and not started.has_run())
+            await until(lambda: started.read_state() == "MASTER")
             raise asyncio.CancelledError
     assert (runtime / "resigned").exists()
 

@@ -138,3 +138,11 @@ def test_learned_peer_outlasts_a_partition_but_not_its_removal() -> None:
     assert peers.list_destinations(INTERFACES[2]) == [HOLDER, THIRD]
     peers.update([], 4000)
     assert peers.list_destinations(INTERFACES[2]) == [HOLDER]
+
+
+def test_flood_of_probes_neither_grows_the_list_nor_displaces_a_peer() -> None:
+    peers = rules.PeerView()
+    flood = [rules.PeerProbe(IPv4Address("10.1.0.0") + number, None, frozenset()) for number in range(300)]
+    for now_s in (0, 10):
+        peers.update([*flood[: 30 * now_s], rules.PeerProbe(HOLDER, None, frozenset()), *flood], now_s)
+        assert (len(peers.heard), HOLDER in peers.heard) == (256, True)

@@ -197,8 +197,7 @@ async def test_failed_start_is_reported_and_repeated_with_the_host_fenced() -> N
         assert (host.problem, host.starts_s) == ("broken", [])
         host.failures.clear()
         await subnet.run(3)
-        assert host.problem == "broken"
-        assert "elements" not in str(host.filter)
+        assert (host.problem, "elements" in str(host.filter)) == ("broken", False)
         await subnet.run(8)
         assert (host.problem, subnet.holders) == (None, ["h1"])
 
@@ -214,7 +213,7 @@ async def test_hung_backup_is_restarted_and_a_useless_restart_is_repeated_every_
         _, first_s, second_s = backup.starts_s
         assert 12 + 5 <= first_s <= 12 + 8
         assert 30 <= second_s - first_s <= 32
-        assert backup.problem is not None
+        assert "advertisements" in str(backup.problem)
         await subnet.run(30)
         assert (backup.problem, len(backup.starts_s)) == (None, 4)
         _hang(backup)
