@@ -128,6 +128,7 @@ class SimulatedBackend(asyncio.Transport):
         self.last_value: int | None = None
         self.status = m.IDLE
         self.flush_count = 0
+        self.log: list[str] = []
         self._defaults = {
             **server.parameters,
             "in_hot_standby": "off" if server.upstream is None else "on",
@@ -302,6 +303,7 @@ class SimulatedBackend(asyncio.Transport):
 
     async def _begin_statement(self, entry: str) -> None:
         self.server.log.append(entry)
+        self.log.append(entry)
         if delay_s := sum(value for key, value in self.server.delays_s.items() if key in entry):
             self._sleep = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._sleep], timeout=delay_s)

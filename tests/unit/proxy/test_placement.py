@@ -16,6 +16,7 @@ from tests.support.proxy.simulated_proxy import (
     call_function,
     extended,
     parse,
+    run_prepared,
     sim,
 )
 
@@ -220,6 +221,8 @@ def test_open_transaction_on_promoted_standby_runs_only_what_stays_read_only(
         (m.query(f"{READ}; call p()"), False),
         (m.query(READ) + m.query(READ), False),
         (extended(READ) + SYNC + extended(READ) + SYNC, False),
+        (m.query(READ) + call_function(1), False),
+        (m.query("prepare s as select 1") + run_prepared("s"), False),
     ],
 )
 def test_promotion_drops_a_connection_whose_pending_work_may_begin_another_transaction(
@@ -250,3 +253,17 @@ def test_promoted_standby_gets_no_statement_after_a_function_has_left_read_only_
     client.ask("begin")
     sim.promote(sim.n2)
     assert client.ask_each("select f()", READ).removesuffix(" closed") == f"n2 {REFUSED}"
+
+
+@pytest.mark.parametrize("write", [extended("insert into t values (1)") + SYNC, run_prepared("w"), call_function(1)])
+def test_promoted_standby_gets_no_write_that_is_pipelined_behind_such_a_function(
+    sim: SimulatedProxy, client: SimulatedClient, write: bytes
+) -> None:
+    sim.functions["f"] = "set default_transaction_read_only = off"
+    client.ask("prepare w as insert into t values (1)")
+    sim.advance(0.01)
+    backend = client.backend
+    client.send(extended("select f()"))
+    sim.promote(sim.n2)
+    client.ask(SYNC + write)
+    assert not [sql for sql in backend.log if sql.startswith(("insert", "<call"))]

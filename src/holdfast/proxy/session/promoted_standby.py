@@ -14,7 +14,7 @@ from holdfast.core.sql.lexer import Statement, TransactionControl
 from holdfast.core.sql.script import analyze, classify_controls
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.request import Request
-from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.session.decisions import Decision, Reject, Stall
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.server_links import ServerLinks
@@ -33,6 +33,8 @@ _SINGLE_TRANSACTION_COMMANDS: Final = frozenset(
     )
 )
 """Commands that begin no further transaction, unlike CALL outside a block. The empty one stands for a parenthesis."""
+_TEXTLESS_STATEMENT: Final = b"select"
+"""The substitute for a function call, a cursor, or a statement that PREPARE has made. None can end a transaction."""
 
 
 def find_drop_reason(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> str | None:
@@ -53,7 +55,8 @@ def check_request(exchange: Exchange, links: ServerLinks, server: ServerConnecti
     is_unrecorded = request.kind == m.EXECUTE and queue.status == m.IDLE and not is_routed
     if is_unrecorded and not _ENDS.isdisjoint(classify_controls(request.sql or b"")):
         return Reject(_WRITE_ATTEMPT_ERROR)
-    if _stays_read_only(queue, b"select" if request.kind == m.FUNCTION_CALL else request.sql):
+    is_textless = request.sql is None and request.kind in (m.BIND, m.EXECUTE, m.FUNCTION_CALL)
+    if _stays_read_only(queue, _TEXTLESS_STATEMENT if is_textless else request.sql):
         return None
     return Reject(_WRITE_ATTEMPT_ERROR) if queue.head is None else Stall()
 
@@ -63,7 +66,7 @@ def _stays_read_only(queue: ResponseQueue, next_sql: bytes | None) -> bool:
     is_in_block = queue.status != m.IDLE
     has_ended = queue.is_status_outdated
     for response in (*queue.pending(), None):
-        sql = next_sql if response is None else response.sql
+        sql = next_sql if response is None else _get_text(response)
         ends = False
         if sql:
             facts = analyze(sql)
@@ -77,6 +80,11 @@ def _stays_read_only(queue: ResponseQueue, next_sql: bytes | None) -> bool:
             ends_batch = response.is_simple or response.state in (ResponseState.SYNC, ResponseState.CALL)
             has_ended |= ends_batch and not (is_in_block or response.is_hidden)
     return True
+
+
+def _get_text(response: PendingResponse) -> bytes | None:
+    is_textless = response.sql is None and response.state in (ResponseState.EXECUTE, ResponseState.CALL)
+    return _TEXTLESS_STATEMENT if is_textless else response.sql
 
 
 def _keeps_mode(statement: Statement, *, is_in_block: bool) -> bool:
