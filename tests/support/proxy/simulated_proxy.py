@@ -364,7 +364,7 @@ class SimulatedProxy:
         self.publish(server)
         self.change_state()
 
-    def quarantine(self, sql: str, state: QuarantineState) -> None:
+    def quarantine(self, sql: str, state: QuarantineState = QuarantineState.REFUSED) -> None:
         key, text = fingerprint(sql.encode())
         self.proxy.quarantine.replace_queries([QuarantinedQuery(key, text, (1,), state, "quarantine.crashed", 1, 1, 0)])
 

@@ -4,10 +4,12 @@ A SELECT returns the name of its node, so a client can tell which server has ans
 """
 
 import asyncio
+import itertools
 import json
 import re
 import zlib
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -62,7 +64,7 @@ class SimulatedServer:
     name: str
     port: int
     functions: dict[str, str]
-    """The source of each user-defined function. A statement that names one runs its statements."""
+    """The source of each user-defined function. A statement that names one has their effects on the session."""
     upstream: SimulatedServer | None = None
     parameters: dict[str, str] = field(default_factory=_PARAMETERS.copy)
     role_defaults: str = ""
@@ -74,6 +76,7 @@ class SimulatedServer:
     delays_s: dict[str, float] = field(default_factory=dict)
     """Likewise, their duration."""
     snapshots: set[str] = field(default_factory=set)
+    sequence: Iterator[int] = field(default_factory=lambda: itertools.count(101))
     login_s: float = 0.0
     sample_s: float = ROUND_TRIP_S
     """The time that its agent takes for a WAL sample."""
@@ -141,7 +144,7 @@ class SimulatedBackend(asyncio.Transport):
         self._decoder = FrameDecoder()
         self._input: deque[tuple[int, bytes]] = deque()
         self._output = b""
-        self._is_skipping = self._is_closed = self._is_paused = False
+        self._is_skipping = self._is_closed = self._is_paused = self._has_locked_sequence = False
         self._unread = b""
         self._task: asyncio.Task[None] | None = None
         self._sleep: asyncio.Future[None] | None = None
@@ -211,6 +214,7 @@ class SimulatedBackend(asyncio.Transport):
 
     def _end_batch(self) -> None:
         self._is_skipping = False
+        self._has_locked_sequence &= self.status != m.IDLE
         for name, reported in self._reported.items():
             if (value := self._show(name)) != reported:
                 self._reported[name] = value
@@ -226,7 +230,7 @@ class SimulatedBackend(asyncio.Transport):
             self.prepared.pop(b"", None)
             await self._query(name)
         elif kind == m.PARSE:
-            self._prepare(name, _Prepared(rest.partition(b"\0")[0].decode(), self.server.result_type))
+            self._prepare(name, _Prepared(rest.partition(b"\0")[0].decode().strip(), self.server.result_type))
             self._output += m.message(m.PARSE_COMPLETE)
         elif kind == m.BIND:
             bind = m.read_bind(body)
@@ -323,13 +327,13 @@ class SimulatedBackend(asyncio.Transport):
                 await self._begin_statement(sql)
             for number, value in enumerate(values, 1):
                 sql = sql.replace(f"${number}", f"'{(value or b'').decode()}'")
-            rows, tag = self._run(sql)
+            rows, tag = self.run(sql)
         if describes and rows:
             self._output += self._describe("select")
         self._send_rows(rows)
         self._output += m.message(m.COMMAND_COMPLETE, tag.encode() + b"\0")
 
-    def _run(self, sql: str) -> tuple[Rows, str]:
+    def run(self, sql: str) -> tuple[Rows, str]:
         """Execute a statement, and return its rows and its command tag."""
         sql = re.sub(r"/\*.*?\*/ ?", "", sql).strip()
         words = sql.lower().split()
@@ -341,7 +345,9 @@ class SimulatedBackend(asyncio.Transport):
         if command in _WRITES:
             self.server.write_wal()
         if command == "execute":
-            return self._run(self._plan(words[1].encode()))
+            return self.run(self._plan(words[1].encode()))
+        if command in ("explain", "create") and "execute" in words:
+            self._plan(words[-1].encode())
         if command == "prepare":
             self._prepare(words[1].encode(), _Prepared(sql.split(maxsplit=3)[3], self.server.result_type, True))
         elif command == "do" and (raised := re.search(r"errcode\W+(\w{5})", sql, re.IGNORECASE)):
@@ -376,7 +382,7 @@ class SimulatedBackend(asyncio.Transport):
             self.settings.pop(words[1], None)
         elif words[0] == "deallocate":
             del self.prepared[words[1].encode()]
-        elif words[0] == "discard":
+        elif words[0] == "discard" or ("DISCARD SEQUENCES" in sql and not self._has_locked_sequence):
             self.last_value = None
         self.settings.update(_SET_CONFIG.findall(sql))
         for added, removed, entry in (
@@ -389,10 +395,11 @@ class SimulatedBackend(asyncio.Transport):
             elif added in sql:
                 self.state.add(entry)
         if "nextval(" in sql:
-            self.last_value = self.connection.process_id
+            self.last_value = next(self.server.sequence)
+            self._has_locked_sequence = True
         for name, source in list(self.server.functions.items()):
             for statement in source.split(";") if re.search(rf"\b{name}\b", sql) else ():
-                self._run(statement)
+                self._apply_effects(statement.strip(), statement.split())
 
     def _show(self, name: str) -> str:
         return self.settings.get(name.lower(), self._defaults.get(name, ""))
@@ -422,7 +429,7 @@ class SimulatedBackend(asyncio.Transport):
         if sql.startswith("DO"):
             return self._merge_sequence_values(sql)
         if sql.lower().startswith("set"):
-            return self._run(sql)[0]
+            return self.run(sql)[0]
         if sql.endswith("holdfast.sequence_values"):
             return [[json.dumps(self._merged)]]
         if sql.startswith("SHOW"):
