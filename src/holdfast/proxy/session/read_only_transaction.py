@@ -66,12 +66,16 @@ class ReadOnlyTransaction:
         self._primary_catalog = self._links.current.catalog
         self.is_open = False
         """True while every message must pass through `decide`."""
-        self._is_placed = False
-        self._has_read = False
-        self._is_end_sent = False
         self._has_failed = False
         self._input_count = 0
-        self._current_count = 0  # `_input_count` at a time whose commits the standby has replayed
+        self._reset()
+
+    def _reset(self) -> None:
+        self._is_placed = self._has_failed
+        self._has_failed = False
+        self._has_read = False
+        self._is_end_sent = False
+        self._current_count = self._input_count  # its value at a time whose commits the standby has replayed
         self._is_behind = False
         self._is_repeatable = False
         self._has_snapshot = False
@@ -85,14 +89,7 @@ class ReadOnlyTransaction:
         if not _begins_transaction(data, 0, self._exchange.requests.texts):
             return False
         self.is_open = True
-        self._is_placed = self._has_failed
-        self._has_failed = False
-        self._has_read = False
-        self._is_end_sent = False
-        self._current_count = self._input_count
-        self._is_behind = False
-        self._is_repeatable = False
-        self._has_snapshot = False
+        self._reset()
         return True
 
     def close(self) -> None:
