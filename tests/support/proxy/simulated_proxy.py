@@ -168,6 +168,10 @@ class SimulatedClient(asyncio.Transport):
         """Wait for each response before the next request, and return all results."""
         return " ".join(filter(None, (self.ask(request) for request in requests if not self._is_closed)))
 
+    def has_waited(self, server: SimulatedServer, sql: str, duration_ms: int) -> bool:
+        """Return whether the proxy sent a statement exactly that long after the last `send`."""
+        return (server.sent_s[sql] - self._sent_s) * 1000 == pytest.approx(duration_ms, abs=0.01)
+
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         buffer, frames = self._decoder.feed(bytes(data))
         self.elapsed_ms = (time.monotonic() - self._sent_s) * 1000

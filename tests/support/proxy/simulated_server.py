@@ -55,6 +55,7 @@ class _Prepared(NamedTuple):
     sql: str
     result_type: int
     is_from_sql: bool = False
+    parameter_types: bytes = b""
 
 
 @dataclass(eq=False)
@@ -84,6 +85,8 @@ class SimulatedServer:
     inserted_lsn: int = 1000
     flushed_lsn: int = 1000
     log: list[str] = field(default_factory=list)
+    sent_s: dict[str, float] = field(default_factory=dict)
+    """The time at which the proxy has last sent each entry of `log` to an idle backend."""
     backends: list[SimulatedBackend] = field(default_factory=list)
     _paused_lsn: int | None = None
 
@@ -230,7 +233,8 @@ class SimulatedBackend(asyncio.Transport):
             self.prepared.pop(b"", None)
             await self._query(name)
         elif kind == m.PARSE:
-            self._prepare(name, _Prepared(rest.partition(b"\0")[0].decode().strip(), self.server.result_type))
+            sql, _, types = rest.partition(b"\0")
+            self._prepare(name, _Prepared(sql.decode().strip(), self.server.result_type, parameter_types=types))
             self._output += m.message(m.PARSE_COMPLETE)
         elif kind == m.BIND:
             bind = m.read_bind(body)
@@ -308,6 +312,7 @@ class SimulatedBackend(asyncio.Transport):
     async def _begin_statement(self, entry: str) -> None:
         self.server.log.append(entry)
         self.log.append(entry)
+        self.server.sent_s[entry] = asyncio.get_running_loop().time() - ROUND_TRIP_S
         if delay_s := sum(value for key, value in self.server.delays_s.items() if key in entry):
             self._sleep = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._sleep], timeout=delay_s)

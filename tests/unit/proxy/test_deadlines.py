@@ -92,6 +92,7 @@ def test_read_on_a_standby_is_limited_and_its_event_has_no_values(sim: Simulated
         "limit_ms": STATEMENT_MS,
     }
     assert events == [("session.timed-out", "limit.no-response", detail)]
+    assert events[0][2]["elapsed_ms"] % INTERVAL_MS == 0
 
 
 def test_state_query_counts_as_part_of_its_statement(sim: SimulatedProxy, events: Events) -> None:

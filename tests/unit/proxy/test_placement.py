@@ -198,6 +198,7 @@ REFUSED = "25006"
         (m.query(READ) + call_function(1) + m.query(READ), "n2 n2"),
         ("commit; select 1", REFUSED),
         ("set transaction read write", REFUSED),
+        (run_prepared("w"), REFUSED),
         ("reset transaction_read_only", REFUSED),
         ('set U&"a" = 1', REFUSED),
         ("prepare transaction 'a'", REFUSED),
@@ -208,7 +209,7 @@ REFUSED = "25006"
 def test_open_transaction_on_promoted_standby_runs_only_what_stays_read_only(
     sim: SimulatedProxy, client: SimulatedClient, request_: str | bytes, result: str
 ) -> None:
-    client.ask_each("begin", READ)
+    client.ask_each(parse("set transaction read write", "w") + SYNC, "begin", READ)
     sim.promote(sim.n2)
     assert client.ask(request_).removesuffix(" closed") == result
 
@@ -232,6 +233,13 @@ def test_promotion_drops_a_connection_whose_pending_work_may_begin_another_trans
     client.send(running)
     sim.promote(sim.n2)
     assert backend.is_closing() is not is_kept
+
+
+def test_promotion_keeps_a_pipeline_inside_a_block(sim: SimulatedProxy, client: SimulatedClient) -> None:
+    client.ask("begin")
+    client.send(READ, READ)
+    sim.promote(sim.n2)
+    assert (client.receive(), len(sim.n2.backends)) == ("n2 n2", 1)
 
 
 @pytest.mark.parametrize(

@@ -156,7 +156,7 @@ def test_client_does_not_see_the_description_that_the_proxy_requests(
     ("requests", "results"),
     [
         ((m.close_statement(b"s") + SYNC + parse("show TimeZone", "s") + RUN,), "UTC"),
-        ((m.close_statement(b"s") + parse("show TimeZone", "s") + SYNC + RUN,), "UTC"),
+        ((m.close_statement(b"s") + parse("delete from t", "s") + SYNC + RUN,), ""),
         ((extended(FAILING) + m.close_statement(b"s") + SYNC + RUN,), "22012 n1"),
         ((m.query(READ) + parse("show TimeZone", "s") + SYNC, RUN), "n1 42P05 n1"),
         ((extended(FAILING) + m.close_statement(b"s") + parse("show TimeZone", "s") + SYNC + RUN,), "22012 n1"),

@@ -71,6 +71,12 @@ def test_statements_run_on_standby_until_one_needs_the_primary(
     assert client.ask_each(*requests) == results
 
 
+def test_chained_transaction_keeps_the_batches_of_its_client(sim: SimulatedProxy) -> None:
+    client = sim.connect_reader(AUTO)
+    client.ask_each(BEGIN, "commit and chain", extended(READ) + extended(READ) + SYNC)
+    assert client.backend.flush_count == 0
+
+
 @pytest.mark.parametrize(
     ("source", "first", "later"),
     [
@@ -146,6 +152,7 @@ def test_transaction_waits_briefly_for_a_new_standby_connection(
     client = sim.connect(AUTO)
     assert client.ask(BEGIN, READ) == node
     assert client.elapsed_ms == about_ms(elapsed_ms, tolerance_ms=19)
+    assert node == "n2" or client.has_waited(sim.n1, BEGIN, elapsed_ms)
     assert sim.take_read_counts() == counts
 
 

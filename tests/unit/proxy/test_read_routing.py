@@ -22,7 +22,7 @@ from tests.support.proxy.simulated_proxy import (
     run_prepared,
     sim,
 )
-from tests.support.proxy.simulated_server import CATALOG_QUERY, INT8
+from tests.support.proxy.simulated_server import CATALOG_QUERY, INT8, SEQUENCE_QUERY
 
 __all__ = ["sim"]
 
@@ -177,6 +177,7 @@ def test_read_waits_for_its_token_until_the_timeout(
     sim.after(replay_s, sim.n1.write_wal)
     assert client.ask(*requests) == node
     assert client.elapsed_ms == about_ms(elapsed_ms, tolerance_ms=160 if node == "n2" else 15)
+    assert node == "n2" or client.has_waited(sim.n1, requests[0], elapsed_ms)
     assert sim.take_read_counts() == counts
 
 
@@ -279,6 +280,7 @@ def test_primary_answers_if_standby_connection_cannot_be_prepared(
     fault(sim)
     assert client.ask(READ) == "n1"
     assert client.elapsed_ms == about_ms(elapsed_ms)
+    assert not elapsed_ms or client.has_waited(sim.n1, READ, elapsed_ms)
     assert sim.take_read_counts() == {"retried_on_primary": 1}
     assert not sim.n2.open_backends
 
@@ -288,6 +290,30 @@ def test_standby_that_is_promoted_while_its_connection_is_prepared_gets_no_route
     sim.after(0.0005, lambda: sim.promote(sim.n2))
     assert client.ask(READ) == "n2"
     assert sim.take_read_counts() == {"retried_on_primary": 1}
+
+
+def test_pause_that_begins_while_a_standby_connection_is_prepared_holds_the_read(sim: SimulatedProxy) -> None:
+    client = sim.connect_reader(AUTO)
+    sim.after(0.0005, lambda: sim.proxy.set_switching(True))
+    assert client.ask(READ, timeout_s=0.1) == "waiting"
+
+
+def test_unnamed_statement_that_a_query_has_dropped_is_not_routed(sim: SimulatedProxy) -> None:
+    client = sim.connect_reader(AUTO)
+    client.ask_each(parse(READ) + SYNC, "set work_mem = 8")
+    sim.advance(0.02)
+    assert (client.ask(run_prepared("")), sim.take_read_counts()) == ("26000", {})
+
+
+def test_read_stays_on_primary_if_the_proxy_has_begun_a_query_there_during_its_wait(sim: SimulatedProxy) -> None:
+    client = sim.connect_report()
+    sim.n2.pause_replay()
+    client.ask(WRITE)
+    sim.n1.delays_s[SEQUENCE_QUERY] = 0.1
+    sim.after(0.01, client.session.move.prepare)
+    sim.after(0.05, sim.n2.resume_replay)
+    assert (client.ask(READ), sim.take_read_counts()) == ("n1", {"retried_on_primary": 1})
+    assert len(sim.proxy.replicas.list_idle()) == 1
 
 
 def count_catalog_checks(sim: SimulatedProxy, client: SimulatedClient, *requests: str) -> int:
@@ -303,6 +329,8 @@ def test_catalog_is_checked_periodically_before_infrequent_reads_and_after_own_d
     client.ask_each(*[READ] * 50)
     assert count_catalog_checks(sim, client, READ) == 0
     assert count_catalog_checks(sim, client, "begin read only", READ, "commit") == 0
+    assert client.ask_each("set work_mem = 8", READ) == "n2"
+    assert sim.n2.log[-2:] == ["set work_mem = 8", READ]
     client.ask("alter table t add c int")
     sim.advance(0.02)
     assert [count_catalog_checks(sim, client, READ) for _ in range(2)] == [1, 0]
@@ -358,6 +386,7 @@ def test_preferred_read_waits_for_commits_of_other_sessions_unless_route_is_auto
     sim.after(replay_s, sim.n2.resume_replay)
     assert client.ask(*requests) == node
     assert client.elapsed_ms == about_ms(elapsed_ms)
+    assert node == "n2" or client.has_waited(sim.n1, requests[0], elapsed_ms)
     assert sim.take_read_counts() == {"on_standbys" if node == "n2" else "on_primary_not_replayed": 1}
 
 

@@ -5,20 +5,24 @@ import re
 import pytest
 
 from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.commit_settings import SKIPS_WAIT
+from holdfast.proxy.session.session import Session
 from tests.support.proxy.simulated_proxy import (
+    EXECUTE,
     FLUSH,
     POOLED,
     SURVIVABLE,
     SYNC,
     SimulatedClient,
     SimulatedProxy,
+    bind,
     call_function,
     extended,
     parse,
     run_prepared,
     sim,
 )
-from tests.support.proxy.simulated_server import SEQUENCE_QUERY
+from tests.support.proxy.simulated_server import SEQUENCE_QUERY, TEXT
 
 __all__ = ["sim"]
 
@@ -65,7 +69,7 @@ def list_discards(log: list[str]) -> list[str]:
         (("begin", NEXT), LAST, ["[]"]),
         (("begin", NEXT), "select currval('a'), lastval(), currval('b')", ["['a','b']"]),
         (("begin", NEXT), extended(READ) + extended(CURRENT) + SYNC, ["['ids']"]),
-        (("begin", NEXT), extended("select currval($1)", b"ids", b"other") + SYNC, ["['ids']"]),
+        (("begin", NEXT), extended("select currval($1)", b"ids", None) + SYNC, ["['ids']"]),
         (("begin", NEXT), extended("select currval($1)", b"a'b") + SYNC, ["always"]),
         (("begin", NEXT), extended("select currval($1)", None) + SYNC, ["always"]),
         (("begin", NEXT), extended("select currval($1)") + SYNC, ["always"]),
@@ -151,7 +155,8 @@ def move(sim: SimulatedProxy, client: SimulatedClient, *, is_planned: bool = Tru
         ((LAST, CURRENT), f"{FIRST_VALUE} {FIRST_VALUE}"),
         ((extended(CURRENT) + SYNC,), FIRST_VALUE),
         ((parse(LAST, "s") + SYNC, run_prepared("s")), FIRST_VALUE),
-        ((parse(LAST, "s") + parse(READ, "other") + run_prepared("s"),), FIRST_VALUE),
+        ((parse(LAST) + SYNC, READ, run_prepared("")), "n1 26000"),
+        (("discard sequences", "do 'begin perform lastval(); exception when others then end'"), ""),
         ((extended(READ) + m.query(LAST),), f"n1 {ENDED}"),
         ((NEXT, LAST), "n1 102"),
         (("select lastval() + 1",), ENDED),
@@ -174,6 +179,16 @@ def test_session_that_has_moved_gets_its_saved_value_or_ends(
     client.ask(NEXT)
     move(sim, client)
     assert client.ask_each(*requests) == results
+
+
+def test_rewritten_statement_keeps_its_parameter_types_and_is_hidden_from_the_client(sim: SimulatedProxy) -> None:
+    client = sim.connect()
+    client.ask(NEXT)
+    move(sim, client)
+    types = b"\0\1" + TEXT.to_bytes(4)
+    definitions = m.parse(b"s", b"select currval($1)\0" + types) + parse(READ, "other")
+    assert (client.ask(definitions + bind("s", b"ids") + EXECUTE + SYNC), client.kinds) == (FIRST_VALUE, "112DCZ")
+    assert client.backend.prepared[b"holdfast_sequence_values"].parameter_types == types
 
 
 @pytest.mark.parametrize(
@@ -200,6 +215,18 @@ def test_values_are_unknown_after_a_backend_is_lost_with_an_unsaved_statement(
         else:
             client.ask(step)
     assert client.ask(LAST) == result
+
+
+@pytest.mark.parametrize(("database", "result"), [("app", ENDED), (POOLED, "55000")])
+def test_session_keeps_its_settings_but_not_its_values_in_another_cluster(
+    sim: SimulatedProxy, database: str, result: str
+) -> None:
+    client = sim.connect(database=database)
+    client.ask("set synchronous_commit = off")
+    client.protocol.move_to(sim.proxy, "the cluster has moved", is_overdue=False)
+    assert isinstance(moved := client.protocol.session, Session)
+    assert moved.exchange.requests.commit_flags == SKIPS_WAIT
+    assert client.ask_each("show synchronous_commit", LAST) == f"off {result}"
 
 
 @pytest.mark.parametrize("is_read_port", [False, True])

@@ -100,6 +100,13 @@ def test_shed_class_that_reads_on_standbys_may_use_the_primary_only_for_that(
     assert client.ask_each(*requests) == results
 
 
+def test_read_that_is_repeated_after_a_loss_is_not_shed(sim: SimulatedProxy) -> None:
+    client = sim.connect(BACKGROUND)
+    sim.after(0.02, sim.shed)
+    sim.after(0.03, sim.n1.terminate_backends)
+    assert client.ask(SLOW) == "n1"
+
+
 @pytest.mark.parametrize(("is_allowed", "result"), [(True, SHED), (False, "n1")])
 def test_comment_chooses_the_class_of_one_transaction_if_the_policy_allows_it(
     sim: SimulatedProxy, is_allowed: bool, result: str
@@ -121,11 +128,34 @@ def test_statement_waits_for_the_limit_unless_its_session_may_hold_locks(
     sim.connect().send(SLOW)
     client.send(extended(READ) + extended(READ) + SYNC)
     sim.advance(0.02)
+    sim.connect().send(SLOW)
     assert (client.session.server is None) is (waits and database == POOLED)
     assert client.receive() == "n1 n1"
     assert client.elapsed_ms == about_ms(100 if waits else 0)
-    sim.advance(0.1)
+    sim.advance(0.2)
     assert sim.endpoint.admission.limiter.in_flight == 0
+
+
+def test_canceled_statement_leaves_the_queue(sim: SimulatedProxy) -> None:
+    sim.change_policy(max_concurrent_statements=1)
+    sim.connect().ask("begin")
+    client = sim.connect()
+    sim.after(0.01, client.session.cancel)
+    assert (client.ask(READ), sim.endpoint.admission.limiter.waiting) == ("57014", 0)
+
+
+def test_orphaned_statement_keeps_its_permit_when_the_next_one_stops_waiting(sim: SimulatedProxy) -> None:
+    quarantined = f"{SLOW} where crashes"
+    sim.quarantine(quarantined, QuarantineState.PROBATION)
+    sim.connect().send(quarantined)
+    client = sim.connect()
+    client.send(SLOW, quarantined)
+    sim.advance(0.01)
+    client.close()
+    sim.advance(0.01)
+    assert sim.endpoint.admission.limiter.in_flight == 2
+    sim.advance(0.1)
+    assert client.session.usage.first_ms == about_ms(1000 * sim.loop.time() - 25)
 
 
 def test_statement_is_rejected_and_counted_if_the_queue_is_full_or_its_wait_too_long(sim: SimulatedProxy) -> None:
@@ -178,7 +208,23 @@ def test_statements_and_idle_time_of_a_transaction_are_counted(sim: SimulatedPro
     assert (client.session.usage.position, sim.endpoint.throttle.counter.running_count) == (6, 0)
     client.ask("commit")
     assert (stats.transactions, stats.inner_statements, stats.idle_in_transaction_ms) == (2, 3, about_ms(200))
-    assert client.session.usage.began_ms == about_ms(1000 * sim.loop.time() - 15)
+    client.backend.pause_reading()  # the responses then arrive together
+    sim.after(0.01, client.backend.resume_reading)
+    client.ask("begin", READ, "commit")
+    assert (stats.transactions, stats.inner_statements) == (3, 5)
+
+
+def test_statement_is_counted_alike_on_the_fast_and_the_general_path(sim: SimulatedProxy) -> None:
+    usages = []
+    for setup in (READ, LOCK):
+        client = sim.connect()
+        began_ms = 1000 * sim.loop.time()
+        client.ask(setup)
+        assert client.session.usage.first_ms == about_ms(began_ms)
+        client.send(SLOW)
+        assert client.session.usage.began_ms == 1000 * sim.loop.time()
+        usages.append(client.session.usage)
+    assert usages[0].running_hash == usages[1].running_hash
 
 
 def test_read_on_a_standby_counts_towards_the_service_of_its_class(sim: SimulatedProxy) -> None:
@@ -237,6 +283,15 @@ def test_stale_result_replaces_a_rejection_only_for_the_same_request_and_state(
     assert client.ask(request_) == result
 
 
+@pytest.mark.parametrize(("earlier", "result"), [((), SERVED), (("begin",), "53400")])
+def test_stale_result_is_never_served_in_a_transaction(sim: SimulatedProxy, earlier: Requests, result: str) -> None:
+    sim.change_policy(stale_cache_mib=1)
+    client = sim.connect(SURVIVABLE)
+    client.ask_each(STALE, *earlier)
+    sim.quarantine(STALE)
+    assert client.ask(STALE) == result
+
+
 def test_result_of_a_pinned_session_or_with_another_shape_is_not_served(sim: SimulatedProxy) -> None:
     sim.change_policy(stale_cache_mib=1)
     pinned, older, newer = (sim.connect(BACKGROUND, SURVIVABLE) for _ in range(3))
@@ -249,20 +304,22 @@ def test_result_of_a_pinned_session_or_with_another_shape_is_not_served(sim: Sim
 
 
 @pytest.mark.parametrize(
-    ("earlier", "is_reachable", "result"),
-    [((), False, SERVED), ((), True, "n1"), (("begin",), False, "57P01")],
+    ("is_reachable", "result"),
+    [(False, SERVED), (True, "n1")],
 )
-def test_stale_result_is_served_at_once_outside_a_transaction_while_there_is_no_primary(
-    sim: SimulatedProxy, earlier: Requests, is_reachable: bool, result: str
+def test_stale_result_is_served_at_once_only_while_there_is_no_primary(
+    sim: SimulatedProxy, is_reachable: bool, result: str
 ) -> None:
-    sim.change_policy(stale_cache_mib=1, transaction_replay=[])
+    sim.change_policy(stale_cache_mib=1)
     client = sim.connect(SURVIVABLE)
-    client.ask_each(LOCK, "select pg_advisory_unlock(1)", extended(STALE) + SYNC, *earlier)
+    client.ask_each(LOCK, "select pg_advisory_unlock(1)", extended(STALE) + SYNC)
     if not is_reachable:
         sim.state = sim.state.open_epoch()
         sim.change_state()
+    sim.n1.terminate_backends()
+    sim.advance(0.01)
     assert client.ask(extended(STALE) + SYNC) == result
-    assert client.elapsed_ms == about_ms(0) or earlier
+    assert client.elapsed_ms == about_ms(0)
     if result == SERVED:  # the session has the unnamed statement that the cache has answered
         sim.promote(sim.n2)
         assert client.ask(run_prepared("")) == "n2"

@@ -7,6 +7,7 @@ from holdfast.core.model.server_activity import ServerActivity
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admission.sampling import PRIMARY
 from holdfast.proxy.protocol.effects import CodeSummary
+from holdfast.proxy.protocol.replay_rules import summarize_batch
 from holdfast.proxy.session.throttling import ThrottleCancellation
 from tests.support.proxy.simulated_proxy import (
     AUTO,
@@ -172,7 +173,10 @@ def test_statement_is_rejected_and_counted_if_the_queue_is_full_or_its_wait_too_
 def test_waiting_statement_leaves_the_queue_with_its_client(sim: SimulatedProxy, how: str) -> None:
     serialize_deadlocking(sim)
     _, waiting = start(sim, DEADLOCKING, 2)
-    waiting.session.cancel() if how == "cancel" else waiting.close()
+    if how == "cancel":
+        waiting.session.cancel()
+    else:
+        waiting.close()
     sim.advance(0.01)
     assert waiting.receive() == ("57014" if how == "cancel" else "closed")
     assert (get_load(sim), waiting.session.permit.is_throttled) == ((1, 0), False)
@@ -205,6 +209,19 @@ def test_expensive_query_waits_for_running_executions_while_other_queries_do_not
     assert get_load(sim) == (3, 1)
     assert (sim.connect(database=database).ask(READ), waiting.receive(0.1)) == ("n1", "waiting")
     assert waiting.receive() == "n1"
+    assert get_load(sim) == (0, 0)
+
+
+def test_running_execution_that_becomes_throttled_counts_until_it_ends_and_not_its_transaction(
+    sim: SimulatedProxy,
+) -> None:
+    sim.n1.delays_s[EXPENSIVE] = 0.3
+    clients = start(sim, "begin", 3)
+    for client in clients:
+        client.send(EXPENSIVE)
+    report_saturation(sim, clients)
+    assert get_load(sim) == (3, 0)
+    sim.advance(0.2)
     assert get_load(sim) == (0, 0)
 
 
@@ -282,9 +299,11 @@ def test_only_first_statement_that_reads_or_deadlocks_can_be_interrupted(
     throttling = client.session.get_throttling()
     client.send(request_)
     sim.advance(0.02)
+    client.session.track_messages()
     assert throttling.find_interruptible() is (client.session.server if is_interruptible else None)
     if is_interruptible:
-        assert (throttling.summarize_repeated() == CodeSummary()) is (query == DEADLOCKING)
+        repeated = CodeSummary() if query == DEADLOCKING else summarize_batch(m.query(EXPENSIVE), {})
+        assert throttling.summarize_repeated() == repeated
     client.receive()
     assert throttling.find_interruptible() is None
 
@@ -371,7 +390,21 @@ def test_execution_beyond_the_burst_window_waits_on_its_connection(
         assert client.ask(request_) == "n1"
         assert client.elapsed_ms == about_ms(180 if waits else 100, tolerance_ms=20)
         sim.endpoint.throttle.counter.windows[-1] = 0
-    assert (sim.endpoint.throttle.bursts.wait_count, sim.n1.log.count("begin") <= 2) == (2 * waits, True)
+    assert sim.endpoint.throttle.bursts.wait_count == 2 * waits
+    assert sim.n1.log.count("begin") == len(earlier) + 2 * isinstance(request_, bytes)
+
+
+@pytest.mark.parametrize("is_canceled", [False, True])
+def test_wait_after_a_burst_gives_up_the_connection_again(sim: SimulatedProxy, is_canceled: bool) -> None:
+    client = sim.connect(database=POOLED)
+    fill_burst_window(sim, POOLED)
+    if is_canceled:
+        sim.after(0.01, client.session.cancel)
+    client.ask(EXPENSIVE)
+    sim.advance(0.1)
+    restrict_writes(sim, 100)
+    client.ask_each("begin", WRITE)
+    assert sim.n1.log.count("begin") == 2
 
 
 def test_canceled_wait_for_a_burst_window_passes_on_its_turn(sim: SimulatedProxy) -> None:
@@ -427,6 +460,20 @@ def test_transaction_is_delayed_once_in_proportion_to_the_earlier_writes_of_its_
         client.ask(sql)
         measured_ms.append(client.elapsed_ms - 100 * (sql in (WRITE, READ)))
     assert measured_ms == [about_ms(delay_ms, tolerance_ms=20) for delay_ms in delays_ms]
+
+
+@pytest.mark.parametrize(("query", "slowdown"), [(EXPENSIVE, None), (DEADLOCKING, 1)])
+def test_restriction_does_not_exempt_a_query_from_its_limit(
+    sim: SimulatedProxy, query: str, slowdown: int | None
+) -> None:
+    if query == DEADLOCKING:
+        serialize_deadlocking(sim)
+        start(sim, query)
+    else:
+        throttle_expensive(sim)
+    restrict_writes(sim, slowdown)
+    start(sim, query)
+    assert get_load(sim)[1] == 1
 
 
 def test_write_time_is_forgotten_when_the_restriction_ends(sim: SimulatedProxy) -> None:

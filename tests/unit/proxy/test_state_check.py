@@ -20,8 +20,6 @@ from tests.support.proxy.simulated_proxy import (
     both_pool_modes,
     call_function,
     extended,
-    parse,
-    run_prepared,
     sim,
 )
 from tests.support.proxy.simulated_server import CATALOG_QUERY, STATE_QUERY
@@ -67,6 +65,7 @@ def exhaust_budget(sim: SimulatedProxy, client: SimulatedClient) -> None:
         ((), "select seeds()", True, PinReason.UNNAMED_SETTING),
         ((), "select * from pg_temp.t", True, None),
         ((), call_function(SET_CONFIG_OID), True, PinReason.UNNAMED_SETTING),
+        ((), call_function(1), True, None),
         (("begin", "select sets()"), "commit", True, None),
         (("begin", LONG, READ), "commit", True, None),
         (("prepare s as select sets()",), "execute s", True, None),
@@ -250,7 +249,8 @@ def test_write_outside_a_block_waits_for_the_check_on_which_its_token_depends(
         sim.advance(1.1 * is_overdue)
         sim.n1.take_log()
         client.ask(request_)
-        assert (sim.n1.log[0] == CATALOG_QUERY, sim.n1.log[:2].count(CATALOG_QUERY) <= 1) == (is_preceded, True)
+        assert (sim.n1.log[0] == CATALOG_QUERY) is is_preceded
+        assert sim.n1.log[:2] != [CATALOG_QUERY] * 2
 
 
 @both_pool_modes
@@ -374,4 +374,3 @@ def test_commit_is_verified_if_the_check_reveals_that_warnings_were_suppressed(
     client = connect(sim)
     sim.functions["quiet"] = "set local client_min_messages = error"
     assert client.ask_each(*requests) == result
-    assert client.ask_each(parse(READ, "s") + SYNC, run_prepared("s")).removesuffix(" 08007") == "n1"

@@ -64,7 +64,7 @@ def ask_and_read_log(client: SimulatedClient, event: str, *requests: str | bytes
 
 
 def test_slow_statement_is_logged_with_its_phases_and_without_values(sim: SimulatedProxy) -> None:
-    observe(sim, 250)
+    assert observe(sim, 250).slow_s == 0.25
     sim.change_policy(max_concurrent_statements=1)
     client, other = sim.connect(application="shop"), sim.connect()
     other.ask("begin")
@@ -109,7 +109,7 @@ def test_only_statements_beyond_the_threshold_are_logged_up_to_a_rate_limit(
         ("select 'secret' from t", "42P01", "select ? from t"),
         (extended("begin") + extended("select 1 from t") + SYNC, "42P01", "select ? from t"),
         (m.query("begin") + m.query("select 1 from t"), "42P01", "select ? from t"),
-        ("begin /* from t */", "42P01", "begin"),
+        (m.query("begin /* from t */") + m.query(READ), "42P01", "begin"),
         (parse("select 2 from t", "s") + SYNC, "42P01", "select ? from t"),
         ("select 'a\\' secret ' from t", "42P01", "select ?…"),
         ("select 'secret from t", "42601", None),
@@ -212,8 +212,13 @@ def test_read_that_does_not_end_is_measured_every_second_while_a_canary_runs(sim
     reader.send(SLOW)
     writer.send(SLOW)
     repeating.ask_each(*[READ] * 4)
-    durations_ms = [pytest.approx(duration_ms, rel=0.05) for duration_ms in (800, 1000, 2000)]
-    assert list_measured(sim) == list(zip([True] * 3, durations_ms, [4, 1, 1], strict=True))
+    assert [
+        (is_canary, round(duration_ms or 0, -2), count) for is_canary, duration_ms, count in list_measured(sim)
+    ] == [
+        (True, 800, 4),
+        (True, 1000, 1),
+        (True, 2000, 1),
+    ]
 
 
 def locate(clients: list[SimulatedClient]) -> Counter[str]:
