@@ -206,4 +206,4 @@ def test_rejected_parse_drops_the_unnamed_statement(sim: SimulatedProxy, is_reje
     if is_rejected:
         sim.quarantine("select * from t")
         assert client.ask(extended("select * from t") + SYNC) == "53400"
-    assert client.ask_each(RUN, run_prepared("")) == f"n1 {result}"
+    assert client.ask_each(run_prepared(""), RUN, run_prepared("")) == f"{result} n1 {result}"

@@ -152,6 +152,15 @@ def test_read_after_possible_write_needs_a_standby_that_has_replayed_it(
     assert client.ask(READ) == "n2"
 
 
+def test_write_before_routing_was_enabled_must_be_replayed_too(sim: SimulatedProxy) -> None:
+    sim.connect_reader(AUTO)
+    client = sim.connect()
+    sim.n2.pause_replay()
+    client.ask_each(WRITE, "set holdfast.route = 'auto'")
+    sim.advance(0.02)
+    assert (client.ask(READ), sim.take_read_counts()) == ("n1", {"on_primary_not_replayed": 1})
+
+
 def test_sample_from_during_a_write_does_not_cover_it(sim: SimulatedProxy) -> None:
     client = sim.connect_reader(AUTO)
     sim.n2.pause_replay()
@@ -249,6 +258,12 @@ def test_session_uses_only_standby_connections_with_its_role_defaults(sim: Simul
         sim.advance(0.02)
     assert answers == ["n1", "n2", "n1", "n2"]
     assert len(sim.n2.backends) == 2  # only the outdated connection was replaced
+
+
+def test_dedicated_connection_has_the_defaults_of_its_login_even_before_the_first_read(sim: SimulatedProxy) -> None:
+    client = sim.connect(AUTO)
+    sim.n1.role_defaults = sim.n2.role_defaults = "work_mem=8"
+    assert client.ask_each("begin read only", READ) == "n1"
 
 
 @pytest.mark.parametrize(("serializable", "database"), [("n1", "app"), ("n2", "app"), ("n2", POOLED)])

@@ -67,6 +67,7 @@ def send_each(sim: SimulatedProxy, client: SimulatedClient, requests: Requests) 
         ((extended(READ),), extended(READ) + SYNC, "n1 n1"),
         ((extended(READ) + FLUSH,), extended(READ) + SYNC, "n1"),
         ((parse(READ) + bind() + FLUSH,), EXECUTE + SYNC, "n1"),
+        ((parse(READ),), bind() + EXECUTE + SYNC, f"{SHED} closed"),
         ((parse(READ) + FLUSH,), bind() + EXECUTE + SYNC, f"{SHED} closed"),
         ((extended(FAILING) + FLUSH,), extended(READ) + SYNC, ""),
     ],

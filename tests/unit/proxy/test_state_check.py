@@ -29,6 +29,7 @@ __all__ = ["sim"]
 READ = "select 1"
 WRITE = "insert into t values (1)"
 TEMPORARY = "create temp table t (c int)"
+QUIET = "set local client_min_messages = error"
 SET_CONFIG = "select set_config($1, $2, $3)"
 LONG = "select 1 /* " + "x" * 17_000 + " */"
 """A statement after which the proxy keeps only a summary of the transaction."""
@@ -78,6 +79,7 @@ def exhaust_budget(sim: SimulatedProxy, client: SimulatedClient) -> None:
         (("listen jobs",), READ, False, PinReason.LISTEN),
         (("listen jobs",), "listen jobs", True, PinReason.LISTEN),
         (("listen jobs",), "unlisten jobs", True, None),
+        ((), TEMPORARY, True, PinReason.TEMPORARY),
         ((TEMPORARY,), READ, False, PinReason.TEMPORARY),
         ((TEMPORARY,), "drop table t", True, None),
         ((), extended(SET_CONFIG, b"my a", b"1", b"t") + SYNC, True, None),
@@ -353,6 +355,20 @@ def test_loss_of_a_distrusted_connection_ends_only_a_session_that_owns_it(
     assert client.ask(READ) == result
 
 
+def report_quorum(sim: SimulatedProxy, quorum_lsn: int, num_sync: int) -> None:
+    """Let the agent report the position of the synchronous standbys. The primary has flushed up to 2."""
+    quorum = Quorum(frozenset({Member("n2", "00000001")}), num_sync)
+    sim.change_state(committed=replace(sim.state.committed, quorum=quorum))
+    sim.change_timeouts(hold_timeout_ms=50)
+    sim.agents.progress = ReplicationProgress(epoch=1, flush_lsn=2, quorum_lsn=quorum_lsn, interrupted_pids=None)
+
+
+def test_commit_is_verified_if_a_known_routine_may_suppress_warnings(sim: SimulatedProxy) -> None:
+    report_quorum(sim, 1, 1)
+    sim.functions["quiet"] = QUIET
+    assert "08007" in connect(sim).ask("select quiet()")
+
+
 @pytest.mark.parametrize(
     ("requests", "quorum_lsn", "num_sync", "result"),
     [
@@ -367,10 +383,7 @@ def test_loss_of_a_distrusted_connection_ends_only_a_session_that_owns_it(
 def test_commit_is_verified_if_the_check_reveals_that_warnings_were_suppressed(
     sim: SimulatedProxy, requests: Requests, quorum_lsn: int, num_sync: int, result: str
 ) -> None:
-    quorum = Quorum(frozenset({Member("n2", "00000001")}), num_sync)
-    sim.change_state(committed=replace(sim.state.committed, quorum=quorum))
-    sim.change_timeouts(hold_timeout_ms=50)
-    sim.agents.progress = ReplicationProgress(epoch=1, flush_lsn=2, quorum_lsn=quorum_lsn, interrupted_pids=None)
+    report_quorum(sim, quorum_lsn, num_sync)
     client = connect(sim)
-    sim.functions["quiet"] = "set local client_min_messages = error"
+    sim.functions["quiet"] = QUIET
     assert client.ask_each(*requests) == result
