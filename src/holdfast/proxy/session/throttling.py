@@ -285,7 +285,6 @@ class SessionThrottling:
             if self.usage.running_hash >= 0:  # otherwise the batch has only prepared the statement
                 throttle.complete(self, self._permits.admission, server_name, duration_ms)
             throttle.release(self.throttle_permit)
-            self._is_query_running = False
         self._permits.set_throttled(self.throttle_permit.limit is not None)
 
     def release(self) -> None:
