@@ -133,7 +133,7 @@ class SimulatedBackend(asyncio.Transport):
         self.prepared: dict[bytes, _Prepared] = {}
         self.last_value: int | None = None
         self.status = m.IDLE
-        self.flush_count = 0
+        self.flush_count = self.sync_count = 0
         self.log: list[str] = []
         self._defaults = {
             **server.parameters,
@@ -255,6 +255,7 @@ class SimulatedBackend(asyncio.Transport):
             await self._begin_statement(f"<call {int.from_bytes(body[:4])}>")
             self._output += m.message(m.FUNCTION_RESULT, b"\xff\xff\xff\xff")
         self.flush_count += kind == m.FLUSH
+        self.sync_count += kind == m.SYNC
 
     async def _query(self, text: bytes) -> None:
         if text.decode() == ROLE_CHECK_SQL:

@@ -178,6 +178,9 @@ def test_pooled_statement_is_verified_once_on_each_connection(sim: SimulatedProx
     client.ask("begin")
     assert client.ask_each(RUN + RUN, run_prepared("w"), RUN) == "n1 n1 n1"
     assert client.backend.flush_count == 1
+    rewrite_table(sim, client, INT8)
+    assert client.ask_each(RUN_DESCRIBED, RUN) == "n1 n1"
+    assert client.backend.flush_count == 2
 
 
 def test_messages_after_an_error_are_not_verified(sim: SimulatedProxy) -> None:

@@ -243,6 +243,6 @@ def test_statement_waits_only_briefly_for_wal_that_the_primary_does_not_flush(
 
 def test_preferred_transaction_continues_on_its_promoted_standby(sim: SimulatedProxy) -> None:
     client = sim.connect_report()
-    client.ask_each(BEGIN, parse(READ, "s") + SYNC)
+    client.ask_each(BEGIN, READ, parse(READ, "s") + SYNC)
     sim.promote(sim.n2)
     assert client.ask_each(run_prepared("s"), extended("commit") + SYNC, WRITE) == "n2"

@@ -129,13 +129,18 @@ def test_query_that_ends_a_failed_transaction_cannot_read_the_value_of_another_c
     assert client.ask(request_) == result
 
 
-def test_discard_neither_follows_an_error_nor_ends_the_clients_batch(sim: SimulatedProxy) -> None:
+def test_nothing_is_discarded_after_an_error(sim: SimulatedProxy) -> None:
     sim.n1.errors[FAILING] = "22012"
     client = sim.connect(database=POOLED)
     assert client.ask(extended(NEXT) + extended(FAILING) + extended(LAST) + SYNC) == "n1 22012"
+    assert not list_discards(sim.n1.log)
+
+
+def test_discard_does_not_end_the_clients_batch(sim: SimulatedProxy) -> None:
+    client = sim.connect(database=POOLED)
     client.send(extended(NEXT) + extended(LAST) + FLUSH)
     sim.advance(0.01)
-    assert (client.receive(), client.session.exchange.queue.in_batch) == ("n1 102", True)
+    assert (client.receive(), client.backend.sync_count) == (f"n1 {FIRST_VALUE}", 0)
 
 
 def move(sim: SimulatedProxy, client: SimulatedClient, *, is_planned: bool = True) -> None:

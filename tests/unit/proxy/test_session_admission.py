@@ -313,7 +313,7 @@ def test_stale_result_is_served_at_once_only_while_there_is_no_primary(
 ) -> None:
     sim.change_policy(stale_cache_mib=1)
     client = sim.connect(SURVIVABLE)
-    client.ask_each(LOCK, "select pg_advisory_unlock(1)", extended(STALE) + SYNC)
+    client.ask_each(LOCK, "select pg_advisory_unlock(1)", extended(STALE) + SYNC, parse("show TimeZone") + SYNC)
     if not is_reachable:
         sim.state = sim.state.open_epoch()
         sim.change_state()

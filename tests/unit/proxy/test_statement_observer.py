@@ -212,8 +212,8 @@ def test_read_that_does_not_end_is_measured_every_second_while_a_canary_runs(sim
     reader.send(SLOW)
     writer.send(SLOW)
     repeating.ask_each(*[READ] * 4)
-    measured = [(round(duration_ms or 0, -2), count) for _, duration_ms, count in list_measured(sim)]
-    assert measured == [(800, 4), (1000, 1), (2000, 1)]
+    measured = [(is_canary, round(ms or 0, -2), count) for is_canary, ms, count in list_measured(sim)]
+    assert measured == [(True, 800, 4), (True, 1000, 1), (True, 2000, 1)]
 
 
 def locate(clients: list[SimulatedClient]) -> Counter[str]:
