@@ -1,5 +1,6 @@
 """The share and the measurement of a canary's reads."""
 
+import asyncio
 import math
 from collections import Counter
 
@@ -85,3 +86,15 @@ async def test_open_sessions_of_read_port_move_and_lose_their_plans(trio: ThreeN
     backend = values(await client.send("select pg_backend_pid()"))
     await set_share(trio, 100, is_changed=True)
     assert values(await client.send("select pg_backend_pid()")) != backend
+
+
+@pytest.mark.extended
+async def test_read_that_does_not_end_is_measured(trio: ThreeNodeCluster) -> None:
+    await set_share(trio, 100)
+    client = await trio.connect(trio.cluster.read_port)
+    await wait_for_node(trio, client, "n2")
+    reading = asyncio.ensure_future(client.send("select pg_sleep(600)"))
+    try:
+        await until(lambda: count(trio, "select pg_sleep(1)")[True, False] > 0)
+    finally:
+        reading.cancel()

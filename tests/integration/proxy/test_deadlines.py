@@ -1,6 +1,7 @@
 """Time limits enforced by the proxy. The servers have no agents, which would normally act first."""
 
 import asyncio
+import math
 from typing import Any
 
 import psycopg
@@ -13,7 +14,7 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.integration.proxy.test_admission import in_flight, set_policy
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.servers import frozen
-from tests.support.proxy.standby_reads import both_pool_modes
+from tests.support.proxy.standby_reads import AUTO, both_pool_modes, wait_for_standby_read
 from tests.support.proxy.standby_reads import pair as pair
 
 pytestmark = pytest.mark.live
@@ -90,9 +91,44 @@ async def test_idle_transaction_timeout_applies_only_to_its_class(pair: Pair, po
 
 
 @pytest.mark.extended
+async def test_consecutive_short_statements_do_not_time_out(pair: Pair) -> None:
+    await limit(pair, statement_timeout_ms=2000, idle_in_transaction_timeout_ms=2000)
+
+    async def work(first: str, *, in_one_batch: bool = False) -> None:
+        async with await pair.cluster.connect(application_name="reports") as session:
+            await session.execute(first.encode())
+            if in_one_batch:
+                await session.cursor().executemany("select pg_sleep(%s)", [(0.1,)] * 35)
+            for _ in range(0 if in_one_batch else 35):
+                await session.execute("select pg_sleep(0.1)")
+
+    await asyncio.gather(work("select"), work("begin"), work("select", in_one_batch=True))
+
+
+@pytest.mark.extended
 async def test_changing_application_name_lifts_limit_of_former_class(pair: Pair) -> None:
     await limit(pair, statement_timeout_ms=100)
     async with await pair.cluster.connect(application_name="reports") as session:
         await session.execute("SET APPLICATION_NAME = etl; SELECT pg_sleep(1.5)")
     async with await pair.cluster.connect(application_name="reports") as session:
         await session.execute("select set_config(%s, 'etl', false), pg_sleep(1.5)", ("application_name",))
+
+
+@pytest.mark.extended
+async def test_timeout_applies_to_read_routed_to_standby(pair: Pair) -> None:
+    async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
+        await wait_for_standby_read(pair, session)
+        await limit(pair, statement_timeout_ms=2000)
+        catalog = pair.proxy.endpoints[EndpointKind.WRITE].databases.get_catalog("app", "standby n2")
+        catalog.due_s = math.inf  # a catalog check would time out first, and send the read to the primary
+        catalog.budget_available_s = math.inf
+        readers = "select pid from pg_stat_activity where application_name = 'reports'"
+
+        async def read_for_ever() -> None:
+            """Repeat, because under load the standby may be excluded briefly and get new connections."""
+            while True:
+                with frozen(*(pid for (pid,) in await asyncio.to_thread(pair.n2.query, readers))):
+                    await session.execute("select 1")
+
+        with pytest.raises(psycopg.errors.QueryCanceled, match="not respond"):
+            await read_for_ever()
