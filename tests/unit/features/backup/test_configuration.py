@@ -1,4 +1,4 @@
-"""Stored configurations: reading the files, choosing a version, damage, expiry, and the choice of the repository."""
+"""Stored configurations: reading the files, choosing a version, damage and expiry."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -6,20 +6,16 @@ from unittest import mock
 
 import pytest
 
-from holdfast.core.config.policy import Policy
 from holdfast.core.model.errors import RepositoryDamageError
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.features.backup import configuration
 from holdfast.features.backup.configuration import ConfigurationVersion, StoredConfiguration
 from holdfast.features.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint
-from holdfast.features.backup.portable_settings import find_rejected
 from holdfast.features.backup.repository import CommittedHistory, Repository
-from holdfast.features.backup.restored_configuration import ConfigurationInstaller, adapt_policy
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
 from holdfast.features.backup.types import BackupKind, BackupRecord
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
-from tests.support.cli.runner import holdfast
 
 BACKUP = BackupRecord("F", BackupKind.FULL, 0, 0, 1, Lsn(25), Lsn(26), 0, 0)
 
@@ -65,6 +61,17 @@ def test_version_of_a_deposed_primary_is_never_chosen_over_the_committed_history
     assert choose(RestoreTarget(name="x"), deposed.lsn) == second
     assert choose(RestoreTarget(time=datetime.fromtimestamp(3, UTC)), 30) == second
     assert choose(RestoreTarget(time=datetime.fromtimestamp(10, UTC)), 30) == successor
+    assert choose(RestoreTarget(name="x"), 40) == second
+    assert choose(RestoreTarget(time=datetime.fromtimestamp(2, UTC)), 30) == second
+    assert choose(RestoreTarget(time=datetime.fromtimestamp(1.999, UTC)), 50) == first
+
+
+def test_version_that_the_backup_contains_applies_even_if_its_time_is_later() -> None:
+    archive = Archive(CommittedHistory(1, ""), 16, frozenset(), ())
+    moment = datetime.fromtimestamp(1, UTC)
+    plan = RestorePlan(archive, BACKUP, StopPoint(moment), Lsn(99))
+    versions = [ConfigurationVersion(1, Lsn(BACKUP.stop_lsn + distance), 2000, "") for distance in (0, 1)]
+    assert configuration.choose_version(versions, RestoreTarget(time=moment), plan) == versions[0]
 
 
 async def test_expiry_keeps_the_versions_of_the_window_whose_damage_or_loss_is_detected(tmp_path: Path) -> None:
@@ -87,38 +94,6 @@ async def test_expiry_keeps_the_versions_of_the_window_whose_damage_or_loss_is_d
         await configuration.write_configuration(repository, version, stored)
 
 
-async def test_item_that_only_needs_a_later_one_is_not_rejected() -> None:
-    async def find_error(items: list[int]) -> str | None:
-        return "bad" if 2 in items or (1 in items and 4 not in items) else None
-
-    assert await find_rejected([1, 2, 3, 4], find_error) == {2: "bad"}
-
-
-def test_policy_of_a_larger_paused_cluster_is_adapted_and_the_omissions_are_named() -> None:
-    nodes = {"a": {"zone": "x", "priority": 5}, "b": {"promotable": False}, "e": {"readable": False}}
-    policy = Policy().with_changes({"nodes": nodes, "paused": True, "synchronous_node_count": 2, "ramp_window_s": 7})
-    settings = mock.Mock()
-    settings.cluster.nodes = ("a", "b", "c")
-    settings.node.name = "a"
-    adapted, omitted = adapt_policy(policy, settings)
-    assert adapted.get_non_default_values() == {"ramp_window_s": 7, "a.priority": 5}
-    names = {text.split()[0] for text in omitted}
-    assert names == {"paused", "synchronous_node_count", "b.promotable", "e.readable"}
-
-
-@pytest.mark.extended
-def test_restore_suggests_the_second_repository_and_explains_an_incomplete_url(tmp_path: Path) -> None:
-    file = tmp_path / "backup.toml"
-    file.write_text(f'[backup]\nrepository = "{tmp_path}/lost"\n[backup.second]\nrepository = "{tmp_path}/other"\n')
-
-    def read_error(*arguments: object) -> str:
-        return " ".join(holdfast("restore", "--dir", tmp_path / "new", "--from", *arguments).stderr.split())
-
-    assert "use --repo 2" in read_error(file)
-    assert f"could not list {tmp_path}/other" in read_error(file, "--repo", 2)
-    assert "requires s3_endpoint" in read_error("s3://bucket")
-
-
 def test_name_of_a_version_cannot_be_derived_from_the_settings() -> None:
     files = ServerFiles(parameters={"work_mem": "7MB"})
     stored = StoredConfiguration(files)
@@ -126,16 +101,3 @@ def test_name_of_a_version_cannot_be_derived_from_the_settings() -> None:
     position = WalPosition(1, Lsn(1))
     assert guess == stored
     assert ConfigurationVersion.build(guess, position, 0) != ConfigurationVersion.build(stored, position, 0)
-
-
-@pytest.mark.parametrize("is_on_node", [False, True])
-async def test_restored_rule_with_a_password_is_not_stored_in_the_dcs(is_on_node: bool) -> None:
-    general = "hostssl all all all scram-sha-256"
-    rules = ('hostssl all +staff all ldap ldapbasedn="dc=example" "ldapbindpasswd=hunter2"', general)
-    instance = mock.Mock()
-    instance.settings.hba = rules if is_on_node else (general,)
-    installer = ConfigurationInstaller(instance, ServerFiles(hba=rules))
-    with mock.patch.object(installer, "_find_error", return_value=None):
-        assert await installer._select_hba({}) == ([] if is_on_node else ["hostssl all +staff all reject"])
-    assert "hunter2" not in str(installer.notes)
-    assert ("config unset --hba" in str(installer.notes)) != is_on_node

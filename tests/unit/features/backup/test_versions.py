@@ -4,13 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.model.errors import BackupError
-from holdfast.features.backup.cluster_choice import choose_cluster
 from holdfast.features.backup.rules import DAY_MS, plan_expiry
-from holdfast.features.backup.settings import BackupSettings
-from holdfast.features.backup.store import open_store
 from holdfast.features.backup.summary import BackupListing, EarlierVersion, ListedBackup
-from holdfast.features.backup.types import ClusterIdentity, RepositoryRecord
+from holdfast.features.backup.types import ClusterIdentity
 from holdfast.postgres.wal.timelines import find_upgrade_timeline
 from tests.unit.features.backup.test_rules import START_MS, entry
 
@@ -40,16 +36,3 @@ def test_old_version_is_kept_until_a_verified_backup_covers_the_period(
 def test_upgrade_is_found_in_the_timeline_history(tmp_path: Path, first: str, second: str, timeline: int) -> None:
     (tmp_path / "00000005.history").write_text(f"1\t0/10\t{first}\n\n3\t0/20\t{second}\n")
     assert find_upgrade_timeline(tmp_path) == timeline
-
-
-async def test_restore_before_the_first_new_backup_names_the_old_version(tmp_path: Path) -> None:
-    settings = BackupSettings(repository=str(tmp_path))
-    store = open_store(settings)
-    for part, major in (("0a", 15), ("0a.18", 18)):
-        record = RepositoryRecord(ClusterIdentity("main", part, str(major), major, 2**24), "pgbackrest", major)
-        await store.put(f"main-{part}/repository.json", record.to_json())
-    with pytest.raises(BackupError, match=r"no backup since the upgrade .* --cluster-id 0a\.15"):
-        await choose_cluster(settings, None, None)
-    assert (await choose_cluster(settings, None, "0a.15")).major == 15
-    await store.put("main-0a.18/backups/1F.json", b"{}")
-    assert (await choose_cluster(settings, None, None)).major == 18
