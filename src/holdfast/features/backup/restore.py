@@ -180,8 +180,20 @@ async def restore_node(
 ) -> RestoreReport:
     """Fill an empty node, so that its agent creates a new cluster. ``started_s`` is a Unix time, for the RPO and RTO.
 
-    Raises `BackupError`, `ConfigurationError` or `HostEnvironmentError`, and then leaves the node empty.
+    Raises `HoldfastError`, and then leaves the node empty.
     """
+    try:
+        report = await _fill_node(repository, request, progress, started_s)
+    except OSError as error:
+        raise HostEnvironmentError(
+            f"could not prepare the node: {error}. Check the space and permissions of node.state_dir"
+        ) from error
+    return replace(report, done=True, rto_ms=round((time.time() - started_s) * 1000))
+
+
+async def _fill_node(
+    repository: Repository, request: RestoreRequest, progress: StageCallback, started_s: float
+) -> RestoreReport:
     settings = request.settings
     postgres = request.settings.postgres
     state_dir = request.settings.node.state_dir
@@ -210,7 +222,7 @@ async def restore_node(
             raise
         for path in (layout.restore_marker, *claims):
             remove_durably(path)
-    return replace(report, done=True, rto_ms=round((time.time() - started_s) * 1000))
+    return report
 
 
 async def _recover(

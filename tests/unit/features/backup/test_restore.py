@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -343,6 +344,16 @@ async def test_failed_restore_leaves_the_node_empty(
         simulation.results["initdb"] = ProgramResult(1, "", "no space")
     with pytest.raises(error_type, match="no space"):
         await restore(simulation, tablespace_map={"1": simulation.node_dir / "volume"})
+    assert list_restored(simulation) == set()
+
+
+@pytest.mark.parametrize("function", ["features.backup.restore.make_directory", "agent.first_node.write_durably"])
+async def test_unwritable_state_directory_is_a_fault_of_the_host(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch, function: str
+) -> None:
+    monkeypatch.setattr(f"holdfast.{function}", Mock(side_effect=PermissionError("denied")))
+    with pytest.raises(HostEnvironmentError, match=r"denied.*node\.state_dir"):
+        await restore(simulation)
     assert list_restored(simulation) == set()
 
 
