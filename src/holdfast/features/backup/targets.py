@@ -72,9 +72,9 @@ async def _plan_in(
     last = await wal.find_last(backup.start_lsn, window.end_lsn, None, lambda _: True, progress)
     if last is None:
         raise build_unreachable_error(archive, target, f"the WAL of backup {backup.label} has no valid record")
-    is_earlier = target.lsn is not None and target.lsn <= last.lsn
-    stop = StopPoint(target.lsn, inclusive=False) if target.lsn is not None and is_earlier else StopPoint(last.lsn)
-    return RestorePlan(archive, backup, stop, window.end_lsn)
+    if target.lsn is not None and target.lsn <= last.lsn:
+        return RestorePlan(archive, backup, StopPoint(target.lsn, inclusive=False), window.end_lsn)
+    return RestorePlan(archive, backup, StopPoint(last.lsn), window.end_lsn)
 
 
 async def _find_last_transaction_time(
