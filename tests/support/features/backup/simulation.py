@@ -31,7 +31,7 @@ from holdfast.features.backup.planning import Archive
 from holdfast.features.backup.repository import Repository
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.store import open_store
-from holdfast.features.backup.types import BackupRecord, ClusterIdentity, RepositoryRecord
+from holdfast.features.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity, RepositoryRecord
 from holdfast.features.incident.manifest import CaptureManifest, CaptureState
 from holdfast.postgres.config import ConfigWriter, RuntimeConfig
 from holdfast.postgres.installation import Installation
@@ -39,7 +39,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.programs import ProgramResult
 from holdfast.postgres.wal.timelines import format_history_name, parse_history, parse_segment_number
-from tests.support.features.backup.history import ARCHIVE, RECORDS, SIZE, Record, at, name, render_segment
+from tests.support.features.backup.history import ARCHIVE, RECORDS, SIZE, Record, at, make_backup, name, render_segment
 
 START_S = 2000
 """The Unix time at which each test begins."""
@@ -108,6 +108,26 @@ class Engine:
     """The names of the backups and WAL files that were read."""
     restored: BackupRecord | None = None
 
+    async def initialize(self, source: BackupSource) -> None: ...
+
+    async def backup(self, source: BackupSource, kind: BackupKind, progress: Callable[[float], None]) -> BackupRecord:
+        """Take a backup in segment 9, which needs an event loop with simulated time."""
+        started_ms = round(1000 * self.simulation.now_s)
+        progress(0.5)
+        await asyncio.sleep(COPY_S)
+        self.simulation.now_s += COPY_S
+        times = {"started_ms": started_ms, "finished_ms": started_ms + 1000 * COPY_S}
+        self.backups.append(make_backup(f"taken-{len(self.backups)}", 3, 9, 9, kind=kind, **times))
+        self._read("backup")
+        return self.backups[-1]
+
+    async def push_wal(self, path: Path) -> None:
+        if path.name in self.faults:
+            raise self.faults[path.name]
+        self.contents[path.name] = Path.read_bytes(path)
+        if path.suffix != ".history":
+            self.segments.add(path.name)
+
     async def list_backups(self) -> list[BackupRecord]:
         return list(self.backups)
 
@@ -169,7 +189,7 @@ class Engine:
 
 
 class Server(IsolatedServer):
-    """A server that recovers, with the real ``restore_command`` or from pg_wal, and then gives scripted answers."""
+    """A server that recovers, from the archive or from pg_wal, and then gives scripted answers."""
 
     simulation: Simulation
     settings: Mapping[str, str] = {}
@@ -216,7 +236,8 @@ class Server(IsolatedServer):
         history = history_file.read_text() if timeline > 1 else ""
         end_lsn = await self._replay([timeline, *(switch.timeline for switch in reversed(parse_history(history)))])
         entry = f"{timeline}\t{Lsn(end_lsn - simulation.shortfall_bytes)}\tno reason\n"
-        history_file.with_name(format_history_name(timeline + 1)).write_text(f"{history}\n{entry}".lstrip())
+        if simulation.is_promoted:
+            history_file.with_name(format_history_name(timeline + 1)).write_text(f"{history}\n{entry}".lstrip())
         self._log(simulation.stop_message)
         if times := [record for record in self.replayed if record.manager == "Transaction"]:
             self._log(f"last completed transaction was at log time {_get_time(times[-1])}")
@@ -256,17 +277,21 @@ class Server(IsolatedServer):
         return record.lsn not in self.simulation.invalid_lsns
 
     async def _restore_file(self, file_name: str) -> bytes:
-        values = {"%f": file_name, "%p": "pg_wal/RECOVERYXLOG", "%%": "%"}
-        command = re.sub("%.", lambda match: values[match[0]], self.settings["restore_command"])
-        process = await asyncio.create_subprocess_shell(command, cwd=self.data_dir)
+        """Act like the ``restore_command``, without the cost of a shell."""
+        requests = os.open(self.work_dir / "requests", os.O_WRONLY | os.O_NONBLOCK)
+        answers = os.open(self.work_dir / "answers", os.O_RDONLY | os.O_NONBLOCK)
+        is_answered = asyncio.Event()
+        asyncio.get_running_loop().add_reader(answers, is_answered.set)
         try:
-            status = await process.wait()
-        except asyncio.CancelledError:
-            process.kill()
-            await process.wait()
-            raise
+            os.write(requests, f"{file_name}\n".encode())
+            await is_answered.wait()
+            answer = os.read(answers, 100)
+        finally:
+            asyncio.get_running_loop().remove_reader(answers)
+            os.close(requests)
+            os.close(answers)
         self.simulation.on_step()
-        return b"" if status else (self.data_dir / values["%p"]).read_bytes()
+        return (self.work_dir / "segment").read_bytes() if answer == b"y\n" else b""
 
     def _log(self, message: str) -> None:
         with self.log_file.open("a") as file:
@@ -359,6 +384,7 @@ class Simulation:
         """The one that was started last."""
         self.fatal_error: str | None = None
         self.stop_message = "recovery stopping at the target"
+        self.is_promoted = True
         self.shortfall_bytes = 0
         """The distance before its target at which a faulty server ends recovery."""
         self.answers: dict[str, list[tuple[Any, ...]] | Exception] = {}
@@ -411,12 +437,12 @@ class Simulation:
         write_files(self.root / "saved", {**self.engine.files, **segments, **others})
         return self.root / "saved"
 
-    def read_node_settings(self, **postgres: object) -> NodeSettings:
-        settings = parse_settings(self.agent_file.read_text(), NodeSettings, "agent.toml")
+    def read_node_settings(self, sections: str = "", node: str = "n1", **postgres: object) -> NodeSettings:
+        settings = parse_settings(self.agent_file.read_text().replace('"n1"', f'"{node}"') + sections, NodeSettings, "")
         return settings.model_copy(update={"postgres": settings.postgres.model_copy(update=postgres)})
 
     def build_instance(self, **postgres: object) -> Instance:
-        settings = self.read_node_settings(**postgres)
+        settings = self.read_node_settings("", "n1", **postgres)
         return Instance(settings.postgres, "n1", self.installation, settings.timeouts, settings.node.state_dir)
 
     def progress(self, stage: str, fraction: float | None) -> None:
@@ -472,6 +498,11 @@ class Simulation:
             raise ConfigurationError("the trial start failed")
 
 
+async def run_inline[T](function: Callable[..., T], /, *arguments: object, **keywords: object) -> T:
+    """Replace a call in a thread, which costs more than the work and cannot be used in simulated time."""
+    return function(*arguments, **keywords)
+
+
 @pytest.fixture
 async def simulation(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Simulation]:
     """Yield a `Simulation` whose models have taken the place of the programs. The process is not root."""
@@ -483,6 +514,7 @@ async def simulation(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Simulatio
             "postgres.isolated_server.kill_programs_in": lambda _: None,
             "postgres.programs.run_executable": simulation.run_executable,
             "features.backup.archived_wal.run_waldump": simulation.run_waldump,
+            "system.disk.DiskExecutor.call": lambda _, purpose, function, deadline_ms: run_inline(function),
             "features.backup.repository.find_pgbackrest_problem": lambda *_, **__: None,
             "features.backup.restore.list_unlogged_relations": simulation.unlogged,
             "features.backup.restored_configuration.check_configuration": simulation.check_configuration,
@@ -493,6 +525,7 @@ async def simulation(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Simulatio
             if callable(value) and not method.startswith("_"):
                 monkeypatch.setattr(PgBackRest, method, getattr(simulation.engine, method))
         monkeypatch.setattr(Server, "simulation", simulation, raising=False)
+        monkeypatch.setattr(asyncio, "to_thread", run_inline)
         monkeypatch.setattr(time, "time", lambda: simulation.now_s)
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() or 65534)
         statvfs = os.statvfs

@@ -158,6 +158,7 @@ async def test_failed_replay_is_damage_only_with_evidence(
         (RestoreTarget(xid=704), "shortfall_bytes", 32),
         (RestoreTarget(xid=704, inclusive=False), "shortfall_bytes", 1),
         (RestoreTarget(time=second(8.2)), "stop_message", "archive recovery complete"),
+        (RestoreTarget(time=second(8.2)), "is_promoted", False),
     ],
 )
 async def test_promotion_before_the_target_is_detected(
