@@ -67,6 +67,7 @@ class Agent:
             salvage_dir=simulation.root / node / "salvage",
             configuration=SimpleNamespace(cluster_config=ClusterConfig(), node_parameters={}),
             new_session=lambda: self,
+            build_superuser_conninfo=str,
         )
         self.process: Any = Mock(context=self, services=[], routes=[], metrics=[], report_fields={})
         background.install(self.process)
@@ -85,6 +86,9 @@ class Agent:
 
     def serves_reads(self) -> bool:
         return self.streaming and not self.serves_writes()
+
+    def find_leader_record(self) -> Mock | None:
+        return Mock() if self._cluster.leader else None
 
     def is_short_of_resources(self) -> bool:
         return self.is_paused
@@ -144,7 +148,12 @@ class _Client(AgentClient):
         async def read_json() -> object:
             return options["json"]
 
-        response = await route.handler(SimpleNamespace(method=method, query=options["params"], json=read_json))
+        request = SimpleNamespace(method=method, query=options["params"], json=read_json)
+        if options["data"] is not None:
+            request.content = asyncio.StreamReader()
+            request.content.feed_data(b"".join([chunk async for chunk in options["data"]]))
+            request.content.feed_eof()
+        response = await route.handler(request)
         return response.status, response.body
 
 

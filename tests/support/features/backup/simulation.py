@@ -101,6 +101,8 @@ class Engine:
     """The history files, and segments that differ from what was written."""
     faults: dict[str, Exception] = field(default_factory=dict)
     """The errors of reading segments and backups, by name."""
+    slow: Collection[str] = ()
+    """The segments that arrive only after all that does not wait for them."""
     files: dict[str, str] = field(default_factory=dict)
     """The content of every backup."""
     tablespaces: dict[str, str] = field(default_factory=dict)
@@ -148,6 +150,8 @@ class Engine:
         self.backups = [backup for backup in self.backups if backup.label not in labels]
 
     async def fetch_wal(self, name: str, target: Path) -> bool:
+        for _ in range(100 if name in self.slow else 0):
+            await asyncio.sleep(0)
         self._read(name)
         content = self.contents.get(name)
         if content is None and name in self.segments:
@@ -203,6 +207,7 @@ class Server(IsolatedServer):
         self.is_running = True
         self.postmaster = Mock(exited=AsyncMock())
         self._segments: dict[int, bytes] = {}
+        self._open: dict[tuple[str, str], _Session] = {}
 
     async def wait_until_ready(self) -> None:
         assert stat.S_IMODE(self.data_dir.stat().st_mode) == 0o700
@@ -299,7 +304,10 @@ class Server(IsolatedServer):
 
     async def connect(self, database: str = "postgres", user: str = "postgres", settings: object = None) -> Any:
         assert self.is_running
-        return _Session(self.simulation, database, user)
+        session = self._open.get((database, user))
+        if session is None or session.is_closed:
+            session = self._open[database, user] = _Session(self.simulation, database, user)
+        return session
 
     def require_alive(self) -> None:
         if not self.is_running:
@@ -337,6 +345,11 @@ class _Session:
     simulation: Simulation
     database: str
     user: str
+    is_closed: bool = False
+
+    @property
+    def info(self) -> Mock:
+        return Mock(dbname=self.database)
 
     @property
     def pgconn(self) -> _Session:
@@ -346,6 +359,7 @@ class _Session:
         return b"hash of " + password
 
     async def execute(self, query: str | bytes | sql.Composable, parameters: Sequence[object] = ()) -> _Cursor:
+        assert not self.is_closed
         text = query.as_string() if isinstance(query, sql.Composable) else os.fsdecode(query)
         text += "".join(f" -- {parameter}" for parameter in parameters)
         self.simulation.statements.append((self.database, self.user, text))
@@ -354,12 +368,14 @@ class _Session:
             raise answer
         return _Cursor(answer)
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        self.is_closed = True
 
     async def __aenter__(self) -> _Session:
         return self
 
-    async def __aexit__(self, *_: object) -> None: ...
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class Simulation:
@@ -460,7 +476,7 @@ class Simulation:
         start = Lsn.parse(options["-s"])
         end = Lsn.parse(options["-e"])
         for number in range(start // SIZE, (end - 1) // SIZE + 1):
-            assert os.path.exists(f"{options['-p']}/{name(int(arguments[-1][:8], 16), number)}")
+            assert name(int(arguments[-1][:8], 16), number) in os.listdir(options["-p"])
         records = [record for record in self.list_records(start) if record.end_lsn <= end]
         is_padding = any(r.description == "SWITCH" and r.lsn < start < at(r.lsn // SIZE + 1) for r in self.records)
         if is_padding or not records or records[0].lsn in self.invalid_lsns:
@@ -485,7 +501,7 @@ class Simulation:
             return ProgramResult(0, (data_dir / "global" / "pg_control").read_text(), "")
         if program == "postgres":
             is_usable = UNUSABLE not in (data_dir / "postgresql.conf").read_text()
-            is_usable &= stat.S_IMODE(data_dir.stat().st_mode) == 0o700
+            is_usable &= stat.S_IMODE(os.stat(data_dir).st_mode) == 0o700
             return ProgramResult(1, "", "FATAL:  no socket created for listening" if is_usable else "FATAL:  invalid")
         assert program in ("initdb", "pg_checksums")
         assert not (hasattr(self, "server") and self.server.is_running)
@@ -507,7 +523,7 @@ async def run_inline[T](function: Callable[..., T], /, *arguments: object, **key
 async def simulation(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Simulation]:
     """Yield a `Simulation` whose models have taken the place of the programs. The process is not root."""
     with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
-        simulation = Simulation(Path(directory).resolve())
+        simulation = Simulation(Path(directory))
         replacements = {
             "postgres.installation.choose_installation": lambda *_: simulation.installation,
             "postgres.isolated_server.IsolatedServer": Server,

@@ -76,7 +76,10 @@ async def test_crash_recovery_that_ends_early_is_an_error_unless_the_node_was_sh
     await start(simulation, node)
 
 
-@pytest.mark.parametrize(("end_lsn", "label", "last"), [(END.lsn, "second", 9.5), (SECOND.stop_lsn - 1, "first", 7.2)])
+@pytest.mark.parametrize(
+    ("end_lsn", "label", "last"),
+    [(END.lsn, "second", 9.5), (SECOND.stop_lsn, "second", 7.2), (SECOND.stop_lsn - 1, "first", 7.2)],
+)
 async def test_capture_without_data_files_is_replayed_on_the_last_backup_before_its_end(
     simulation: Simulation, end_lsn: int, label: str, last: float
 ) -> None:

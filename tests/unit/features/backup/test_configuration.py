@@ -1,5 +1,6 @@
 """Stored configurations: reading the files, choosing a version, damage and expiry."""
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest import mock
@@ -76,11 +77,14 @@ def test_version_that_the_backup_contains_applies_even_if_its_time_is_later() ->
 
 async def test_expiry_keeps_the_versions_of_the_window_whose_damage_or_loss_is_detected(tmp_path: Path) -> None:
     repository = Repository(mock.Mock(), open_store(BackupSettings(repository=str(tmp_path))), mock.Mock())
-    await repository.add_backup(BACKUP)
     stored = StoredConfiguration(ServerFiles({"work_mem": "5MB"}))
     versions = [ConfigurationVersion.build(stored, WalPosition(1, Lsn(lsn)), 0) for lsn in (10, 20, 30)]
     for version in versions:
         await configuration.write_configuration(repository, version, stored)
+    await configuration.expire_configuration(repository)
+    assert await configuration.list_versions(repository) == versions
+    await repository.add_backup(BACKUP)
+    await repository.add_backup(replace(BACKUP, label="L", kind=BackupKind.LOGICAL, start_lsn=Lsn(15)))
     await configuration.expire_configuration(repository)
     assert await configuration.list_versions(repository) == versions[1:]
     for version in versions[1:]:

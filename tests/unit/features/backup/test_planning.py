@@ -76,6 +76,7 @@ def test_archive_ends_with_the_last_segment_that_is_known_to_have_existed(archiv
             replace(ARCHIVE, backups=(make_backup("initial", 1, 0, 0),), segments=frozenset({name(1, 0)})),
             [("initial", 1, None, name(1, 1))],
         ),
+        (replace(ARCHIVE, backups=(make_backup("initial", 1, 0, 0),)), []),
         # The old timeline's segment 5 does not fill the gap.
         (remove(name(3, 5)), [("first", 5, None, name(3, 5)), ("second", 11, 11_000, None)]),
         (remove(name(1, 1)), [("second", 11, 11_000, None)]),

@@ -117,6 +117,23 @@ async def test_replay_fetches_ahead_up_to_its_target_and_keeps_few_segments(simu
     assert simulation.stages == {"Restoring backup second": [0, 1], "Replaying WAL": [n / 12 for n in range(13)]}
 
 
+@pytest.mark.parametrize(
+    ("target", "fractions"),
+    [
+        (RestoreTarget(time=second(9)), [0, 1 / 3, 2 / 3]),
+        (RestoreTarget(lsn=at(10.9)), [0, 1 / 3, 2 / 3, 1]),
+        (RestoreTarget(xid=704), [0, 1]),
+    ],
+)
+async def test_progress_of_replay_ends_at_the_target_or_else_at_the_end_of_the_archive(
+    simulation: Simulation, target: RestoreTarget, fractions: list[float]
+) -> None:
+    simulation.records += [create_tablespace(at(10.3), 1), Record(at(10.95), "Heap", "INSERT")]
+    await recover(simulation, target)
+    assert simulation.stages["Replaying WAL"] == fractions
+    assert name(3, 11) not in simulation.engine.reads
+
+
 async def test_damage_beyond_the_target_does_not_matter(simulation: Simulation) -> None:
     simulation.engine.faults[name(3, 9)] = RepositoryDamageError("bad checksum")
     assert (await recover(simulation, RestoreTarget(time=second(8.2)))).end.lsn == at(8.5)
@@ -184,6 +201,7 @@ async def test_tablespaces_are_redirected_wherever_their_records_lie(simulation:
     for location in mapped.values():
         write_files(location, {"other": ""})
     simulation.engine.tablespaces = {"1": "/source/1", "2": "/source/2"}
+    simulation.engine.slow = {name(3, 9)}
     simulation.records = [record for record in simulation.records if record.lsn != at(9)]
     simulation.records += [
         create_tablespace(at(7.5), 1),  # during the backup

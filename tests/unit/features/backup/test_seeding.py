@@ -1,6 +1,7 @@
 """The creation of a standby's files from the repository."""
 
 import asyncio
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from holdfast.features.backup.pgbackrest import PgBackRest
 from holdfast.features.backup.repository import CommittedHistory
 from holdfast.features.backup.seeding import Seeder
 from holdfast.postgres.programs import ProgramResult
+from holdfast.system.account import OsUser
 from tests.support.features.backup.history import ARCHIVE, FIRST, SECOND, SIZE, name
 from tests.support.features.backup.simulation import Simulation, list_tree, simulation, write_files
 
@@ -79,6 +81,16 @@ async def test_only_later_timelines_have_a_history_file(
     node.agent.epoch = timeline
     assert await node.seed()
     assert [path.read_text() for path in node.wal_dir.glob("*.history")] == ([history] if history else [])
+
+
+async def test_all_files_are_given_to_the_servers_user(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+    owned = set()
+    monkeypatch.setattr("holdfast.postgres.instance.resolve_os_user", lambda _: OsUser("", os.getuid(), os.getgid()))
+    monkeypatch.setattr(os, "lchown", lambda path, *_: owned.add(path))
+    node = Node(simulation)
+    node.wal_dir = simulation.root / "volume"
+    assert await node.seed()
+    assert owned >= {*node.data_dir.rglob("*"), *node.wal_dir.rglob("*")}
 
 
 async def test_seeding_needs_the_policy_and_the_primary_region(node: Node) -> None:

@@ -130,7 +130,7 @@ async def test_failures_are_counted_and_reported_until_the_job_succeeds(simulati
     async with run_cluster(simulation) as cluster:
         simulation.engine.faults["backup"] = BackupError(2000 * "x")
         for count in (1, 2):
-            with pytest.raises(BackupError, match="x{2000}"):
+            with pytest.raises(BackupError, match=r"x{2000}"):
                 await back_up(cluster)
             expected = {JobKind.BACKUP: Attempts(count, 1000 * (START_S + count * COPY_S), "n1", 1000 * "x")}
             assert (await get_summary(cluster)).attempts == expected
