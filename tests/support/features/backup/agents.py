@@ -117,7 +117,7 @@ class Agent:
         await asyncio.sleep(delay_s)
         if error is not None:
             raise error
-        return cluster.views[request.repository - 1].state
+        return cluster.views[int(request.repository) - 1].state
 
     async def fetch(self, query: str, parameters: object = (), deadline_ms: None = None) -> list[tuple[str, ...]]:
         return [(f"{self.epoch:08X}", str(at(10)))] if "walfile" in query else [(str(at(10)),)]

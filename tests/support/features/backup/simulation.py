@@ -101,8 +101,8 @@ class Engine:
     """The history files, and segments that differ from what was written."""
     faults: dict[str, Exception] = field(default_factory=dict)
     """The errors of reading segments and backups, by name."""
-    slow: Collection[str] = ()
-    """The segments that arrive only after all that does not wait for them."""
+    delays: dict[str, int] = field(default_factory=dict)
+    """The iterations of the event loop that fetching a segment takes, by name."""
     files: dict[str, str] = field(default_factory=dict)
     """The content of every backup."""
     tablespaces: dict[str, str] = field(default_factory=dict)
@@ -150,7 +150,7 @@ class Engine:
         self.backups = [backup for backup in self.backups if backup.label not in labels]
 
     async def fetch_wal(self, name: str, target: Path) -> bool:
-        for _ in range(100 if name in self.slow else 0):
+        for _ in range(self.delays.get(name, 0)):
             await asyncio.sleep(0)
         self._read(name)
         content = self.contents.get(name)
@@ -439,9 +439,9 @@ class Simulation:
         if archive.mark is not None:
             await self.repository.write_archive_state(archive.mark)
 
-    async def store_configuration(self, segments: float, stored: StoredConfiguration) -> str:
-        """Store a version at a point of the committed history, and return the name of its object."""
-        position = WalPosition(1 if segments <= 5.5 else 3, at(segments))
+    async def store_configuration(self, segments: float, stored: StoredConfiguration, timeline: int = 0) -> str:
+        """Store a version at a point, by default of the committed history, and return the name of its object."""
+        position = WalPosition(timeline or (1 if segments <= 5.5 else 3), at(segments))
         version = ConfigurationVersion.build(stored, position, round(1000 * segments))
         await write_configuration(self.repository, version, stored)
         return f"configuration/{version.name}"

@@ -5,6 +5,7 @@ import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -90,8 +91,9 @@ class Node:
         self.settings = self.simulation.read_node_settings(self.section)
         self.dcs = MemoryDcs("main")
         nodes = {node: Mock() for node in ("n1", "n2", "witness")}
-        arguments: Any = self, self.instance, Mock(), nodes, lambda findings: setattr(self, "findings", findings)
-        service = Archiver(*arguments, Archiver(*arguments) if is_second else None)
+        agent: Any = self
+        create = partial(Archiver, agent, self.instance, Mock(), nodes, partial(setattr, self, "findings"))
+        service = create(create() if is_second else None)
         async with running(service.run()):
             await asyncio.sleep(3.5)
             yield service
@@ -220,7 +222,7 @@ async def test_primary_archives_up_to_the_quorum_and_publishes_its_progress(simu
         assert entry is not None
         assert ArchiveState.from_json(entry.value) == service.state
         report: Any = Report()
-        assert service.extend_report(report) == Report(archive=service.state)
+        assert service.extend_report(report) == replace(report, archive=service.state)
         view = service.build_view()
         assert (view.record, view.timeline, view.history) == (simulation.repository.record, 3, ARCHIVE.switches)
         assert (await simulation.repository.has_second(), view.is_standby_region) == (False, False)
@@ -413,7 +415,7 @@ async def test_second_repository_has_its_own_slot_and_state(simulation: Simulati
     async with node.run(is_second=True) as service:
         await asyncio.sleep(1)
         report: Any = Report()
-        assert service.extend_report(report) == Report(second_archive=service.state)
+        assert service.extend_report(report) == replace(report, second_archive=service.state)
         assert node.slots == {ARCHIVE_COMMAND_SLOT: 1, SECOND_ARCHIVE_SLOT: at(12)}
         assert (await simulation.repository.has_second(), await node.dcs.get(KEYS.archive)) == (True, None)
 

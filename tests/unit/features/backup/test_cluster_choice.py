@@ -89,7 +89,7 @@ class TestPlainRepository:
 
     async def test_earlier_timeline_hides_the_wal_of_later_ones(self, simulation: Simulation) -> None:
         archive = await read_archive(await self.open(simulation, "shop", 1))
-        assert (archive.history, archive.segments) == (CommittedHistory(1, ""), {name(1, n) for n in range(1, 7)})
+        assert (archive.history, set(archive.segments)) == (CommittedHistory(1, ""), {name(1, n) for n in range(1, 7)})
 
     async def test_history_file_is_needed_only_by_backups_of_earlier_timelines(self, simulation: Simulation) -> None:
         simulation.engine.segments = {name(17, 7), name(17, 8)}

@@ -154,7 +154,7 @@ def test_progress_is_printed_for_each_phase_and_every_five_seconds(monkeypatch: 
         ):
             progress(phase, fraction)
 
-    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    clock: Any = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr(command, "time", clock)
     monkeypatch.setattr(operations, "create_restore_point", mark)
     assert [line.partition(" s  ")[2] for line in run("mark a").stderr.splitlines()] == [

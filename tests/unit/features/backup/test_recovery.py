@@ -1,6 +1,7 @@
 """The restore of a backup's files, and the replay of the archive."""
 
 import os
+import shutil
 import stat
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
@@ -15,13 +16,14 @@ from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvi
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.features.backup.configuration import StoredConfiguration
-from holdfast.features.backup.planning import RestoreTarget
+from holdfast.features.backup.planning import RestorePlan, RestoreTarget, StopPoint
 from holdfast.features.backup.recovery import RecoveredPosition, Recovery, find_programs, open_recovery
 from holdfast.features.backup.repository import CommittedHistory
 from holdfast.postgres.config import read_settings
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.volumes import read_tablespace_links
+from holdfast.system.account import OsUser
 from tests.support.features.backup.history import (
     ARCHIVE,
     FIRST,
@@ -128,10 +130,46 @@ async def test_replay_fetches_ahead_up_to_its_target_and_keeps_few_segments(simu
 async def test_progress_of_replay_ends_at_the_target_or_else_at_the_end_of_the_archive(
     simulation: Simulation, target: RestoreTarget, fractions: list[float]
 ) -> None:
-    simulation.records += [create_tablespace(at(10.3), 1), Record(at(10.95), "Heap", "INSERT")]
+    simulation.records += [
+        Record(at(9.6), "XLOG", "SWITCH"),
+        create_tablespace(at(10.3), 1),
+        Record(at(10.95), "Heap", "INSERT"),
+    ]
     await recover(simulation, target)
     assert simulation.stages["Replaying WAL"] == fractions
     assert name(3, 11) not in simulation.engine.reads
+
+
+async def test_replay_reads_beyond_its_target_to_find_the_next_record(simulation: Simulation) -> None:
+    await simulation.set_archive(replace(ARCHIVE, backups=(replace(SECOND, start_lsn=at(8)),)))
+    assert (await recover(simulation, RestoreTarget(lsn=at(8.6)))).end.lsn == at(9)
+    assert simulation.stages["Replaying WAL"] == [0, 1]
+    assert simulation.engine.reads == ["second", name(3, 8), name(3, 9)]
+    shutil.rmtree(simulation.root / "data")
+    await simulation.set_archive(ARCHIVE)
+    await recover(simulation, RestoreTarget(lsn=at(8.6)))
+    assert simulation.stages["Replaying WAL"][2:] == [0, 1, 1]
+
+
+async def test_replay_does_not_wait_for_a_segment_that_it_does_not_need(simulation: Simulation) -> None:
+    async with start(simulation) as recovery:
+        plan = RestorePlan(ARCHIVE, SECOND, StopPoint(second(8.2)), at(11))
+        simulation.engine.delays[name(3, 10)] = 10_000
+        await recovery.restore_files(plan)
+        await recovery.replay(plan)
+    assert name(3, 10) not in simulation.engine.reads
+
+
+async def test_restored_files_are_given_to_the_servers_user(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owned = set()
+    monkeypatch.setattr(os, "lchown", lambda path, *_: owned.add(path))
+    simulation.engine.tablespaces = {"1": "/source/1"}
+    async with start(simulation) as recovery:
+        recovery.server.user = OsUser("", os.getuid(), os.getgid())
+        await recovery.restore_files(await recovery.plan(END))
+        assert owned >= {recovery.server.data_dir / "PG_VERSION", recovery.server.work_dir / "tablespaces/1/PG_17"}
 
 
 async def test_damage_beyond_the_target_does_not_matter(simulation: Simulation) -> None:
@@ -201,7 +239,7 @@ async def test_tablespaces_are_redirected_wherever_their_records_lie(simulation:
     for location in mapped.values():
         write_files(location, {"other": ""})
     simulation.engine.tablespaces = {"1": "/source/1", "2": "/source/2"}
-    simulation.engine.slow = {name(3, 9)}
+    simulation.engine.delays[name(3, 9)] = 100
     simulation.records = [record for record in simulation.records if record.lsn != at(9)]
     simulation.records += [
         create_tablespace(at(7.5), 1),  # during the backup

@@ -240,6 +240,7 @@ async def test_job_on_a_standby_sends_the_rows_to_the_primary(
     async def rescue(**options: Any) -> RescueResult:
         return await rescue_table(cluster, RescueRequest("shop", "t", **options), None, simulation.progress)
 
+    cluster: Any
     past.install_psql("echo row")
     earlier = past.commit(8.3, TRUNCATE)
     event = past.commit(9.1, DROP)

@@ -264,7 +264,7 @@ async def test_other_features_select_their_records_from_the_copies_around_the_en
     monkeypatch: pytest.MonkeyPatch,
     positions: tuple[float, ...],
     damaged: int | None,
-    expected: object,
+    expected: tuple[str | None, object],
 ) -> None:
     def select_records(earlier: dict[str, str], later: list[dict[str, str]], end_lsn: int) -> object:
         assert end_lsn == at(8.5) + 32
@@ -276,6 +276,8 @@ async def test_other_features_select_their_records_from_the_copies_around_the_en
         stored = await simulation.store_configuration(position, configure("5MB", at=f"{position:.1f}"))
         if position == damaged:
             await simulation.repository.store.delete(stored)
+    if expected[0] is not None:
+        await simulation.store_configuration(8.7, configure("5MB", at="deposed primary"), timeline=1)
     report = await restore(simulation)
     assert dict(read_state(simulation).first_entries)["selected"] == str(expected)
     assert report.notes[-1] == "its note"
@@ -359,7 +361,7 @@ async def test_unwritable_state_directory_is_a_fault_of_the_host(
 
 async def test_restore_that_was_killed_at_any_step_can_be_repeated(simulation: Simulation) -> None:
     simulation.engine.tablespaces = {"1": "/source/1", "2": "/source/2"}
-    options = {"tablespace_map": {"1": simulation.node_dir / "volume"}}
+    options: dict[str, Any] = {"tablespace_map": {"1": simulation.node_dir / "volume"}}
     states: dict[frozenset[str], Path] = {}
 
     def save_state() -> None:
@@ -382,6 +384,15 @@ async def test_restore_that_was_killed_at_any_step_can_be_repeated(simulation: S
         state.rename(simulation.node_dir)
         await restore(simulation, **options)
         assert list_restored(simulation) == complete
+
+
+async def test_state_of_a_killed_restore_is_removed_with_its_data_directory(simulation: Simulation) -> None:
+    claim = simulation.node_dir / "data" / "holdfast-restore-1"
+    files = ("data/PG_VERSION", f"data/{claim.name}", *(f"state/{n}" for n in (STATE_FILE, REQUEST_FILE, COPY_FILE)))
+    write_files(simulation.node_dir, {"data.holdfast/restoring": f"{claim}\n", **dict.fromkeys(files, "")})
+    with pytest.raises(BackupError, match="precedes"):
+        await restore(simulation, RestoreTarget(lsn=at(1)))
+    assert list_restored(simulation) == set()
 
 
 async def test_directory_that_the_operator_has_refilled_after_a_killed_restore_is_kept(simulation: Simulation) -> None:

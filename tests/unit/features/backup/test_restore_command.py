@@ -27,7 +27,7 @@ from holdfast.features.backup.planning import RestoreTarget
 from holdfast.features.backup.restore import RestoreReport, RestoreRequest
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.postgres.config_files import ServerFiles
-from tests.support.features.backup.history import ARCHIVE, at, second
+from tests.support.features.backup.history import ARCHIVE, at, name, second
 from tests.support.features.backup.simulation import START_S, Simulation, build_capture, simulation, write_files
 
 __all__ = ["simulation"]
@@ -251,6 +251,8 @@ def test_saved_node_is_served_until_its_server_ends(
 ) -> None:
     end = WalPosition(3, Lsn(at(8.5) + 32))
     saved = simulation.save_node(end)
+    if "--from" in options:
+        (saved / "pg_wal" / name(3, 8)).unlink()
     monkeypatch.setattr("holdfast.features.incident.operations.unpack_capture", lambda *_: (build_capture(end), saved))
     inspect = AsyncMock(return_value=SavedNode(saved, end, has_data_files=True))
     monkeypatch.setattr("holdfast.features.backup.captured_node.inspect_snapshot", inspect)

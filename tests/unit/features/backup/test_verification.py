@@ -199,7 +199,7 @@ def test_lost_segments_are_the_holes_that_neither_the_archiver_nor_expiry_explai
 
 
 async def check(simulation: Simulation) -> None:
-    server = Server("restore", simulation.installation, None, *[simulation.root] * 3)
+    server = Server("restore", simulation.installation, None, simulation.root, simulation.root, simulation.root)
     server.spawn({})
     await check_data(server, [QUERY], simulation.progress)
 
