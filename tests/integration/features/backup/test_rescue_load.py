@@ -83,3 +83,22 @@ async def test_copy_is_created_only_from_a_complete_transfer_and_under_a_safe_na
     copy = await load(primary, request, END_OF_DATA, table=table, kind=EventKind.TRUNCATE, into_schema="published")
     assert all(word in note for word, note in zip(("large", "inherit", "everything"), copy.notes, strict=True))
     assert await lab.execute("a", "SELECT relpersistence FROM pg_class WHERE oid = 'published.t'::regclass") == [("u",)]
+
+
+async def test_domain_is_replaced_by_its_base_type_and_referencing_tables_are_found(
+    lab: Lab, primary: Connection
+) -> None:
+    await lab.execute("a", "CREATE DOMAIN positive AS int CHECK (VALUE > 0)")
+    request = await create_table(lab, primary, "a positive PRIMARY KEY, b regclass, c text")
+    copy = await load(primary, request, END_OF_DATA, kind=EventKind.TRUNCATE)
+    assert [note.split()[1:5:3] for note in copy.notes] == [["a", "integer"], ["b", "text"]]
+    await lab.execute(
+        "a", "CREATE TABLE child (a int REFERENCES t ON DELETE CASCADE); CREATE TABLE o (a int REFERENCES t)"
+    )
+    (dependent,) = await source.list_referencing_tables(primary, request.subject)
+    assert dependent.key is not None
+    assert (dependent.table, dependent.key.parent, dependent.key.columns) == (
+        ("public", "child"),
+        ("public", "t"),
+        ["a"],
+    )

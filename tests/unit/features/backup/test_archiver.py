@@ -22,6 +22,7 @@ from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.backup import archive_writer, archiver
 from holdfast.features.backup.archiver import Archiver
+from holdfast.features.backup.operations import complete_archive
 from holdfast.features.backup.repository import CommittedHistory
 from holdfast.features.backup.segments import SegmentFetcher
 from holdfast.postgres.layout import InstanceLayout
@@ -480,3 +481,35 @@ async def test_demoted_region_completes_its_archive_and_continues_after_a_gap(
         await asyncio.sleep(3)
         assert await read_stored(simulation) == ArchiveState(5, at(18), gaps=(WalGap(at(13), at(15)),))
         assert node.events == [("archive.gap", name(4, 13))]
+
+
+@in_simulated_time
+async def test_first_epoch_has_no_history_file(simulation: Simulation, node: Node) -> None:
+    await simulation.set_archive(replace(ARCHIVE, history=CommittedHistory(1, ""), mark=ArchiveState(1, at(11))))
+    node.epoch = node.timeline = 1
+    node.history = ""
+    node.write(0)
+    async with node.run():
+        assert simulation.engine.contents.keys() == {name(1, 11)}
+        assert await simulation.repository.read_history() == CommittedHistory(1, "")
+
+
+async def test_wal_of_a_stopped_server_is_archived_unless_a_segment_is_missing(
+    simulation: Simulation, node: Node
+) -> None:
+    async def complete(end_lsn: Lsn) -> str | None:
+        end = WalPosition(4, end_lsn)
+        return await complete_archive(simulation.repository, lambda _: node.wal_dir, end, node.history, 7)
+
+    node.write(1)
+    node.switch_timeline(4)
+    node.write(2)
+    assert (await complete(at(11)), await simulation.repository.read_history()) == (None, ARCHIVE.history)
+    (node.wal_dir / name(4, 13)).unlink()
+    assert await complete(node.lsn) == name(4, 13)
+    assert await simulation.repository.read_archive_state() == ARCHIVE.mark
+    simulation.engine.segments.add(name(4, 13))
+    assert await complete(node.lsn) is None
+    assert simulation.engine.contents.keys() == {name(3, 11), name(4, 12), name(4, 14)}
+    assert await simulation.repository.read_archive_state() == ArchiveState(4, at(15), 7)
+    assert await simulation.repository.read_history() == CommittedHistory(4, node.history)

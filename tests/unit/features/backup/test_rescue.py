@@ -235,6 +235,7 @@ async def test_job_on_a_standby_sends_the_rows_to_the_primary(
 ) -> None:
     async def load_table(connection: object, request: LoadRequest, chunks: AsyncIterator[bytes]) -> RescuedTable:
         assert b"".join([chunk async for chunk in chunks]) == (b"" if request.check_only else b"row\n" + END_OF_DATA)
+        assert request.subject == resolve.return_value
         return RescuedTable(request.into_schema, "t", "app", None if request.check_only else 1, (), ())
 
     async def rescue(**options: Any) -> RescueResult:
@@ -247,7 +248,9 @@ async def test_job_on_a_standby_sends_the_rows_to_the_primary(
     monkeypatch.setattr(service, "create_session", MagicMock())
     monkeypatch.setattr(service, "AgentClient", lambda *_: cluster.agent_client("n1"))
     monkeypatch.setattr(service, "connect_admin", AsyncMock(return_value=MagicMock(**{"__aexit__.return_value": None})))
-    monkeypatch.setattr(service, "resolve_subject", resolve := AsyncMock(return_value=SUBJECT))
+    monkeypatch.setattr(
+        service, "resolve_subject", resolve := AsyncMock(return_value=replace(SUBJECT, end_lsn=at(10.6)))
+    )
     monkeypatch.setattr(service, "load_table", load_table)
     async with run_cluster(simulation) as cluster:
         copy = RescuedTable("rescue_91", "t", "app", 1, (), ())

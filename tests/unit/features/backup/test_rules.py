@@ -18,6 +18,7 @@ from holdfast.features.backup.rules import (
     has_usable_base,
     list_findings,
     plan_expiry,
+    qualify_findings,
     select_kept,
 )
 from holdfast.features.backup.summary import Attempts, BackupListing, BackupSummary, ListedBackup, WindowBounds
@@ -199,3 +200,21 @@ def test_finished_backup_without_a_record_is_kept_as_long_as_any_other() -> None
     listing = BackupListing("", (entry(5),), ("01", "02"), windows, unrecorded=(entry(1).backup,))
     assert plan_expiry(listing, 14, START_MS + 18 * DAY_MS).expired == ("02",)
     assert plan_expiry(listing, 14, START_MS + 20 * DAY_MS).expired == ("01", "02")
+
+
+@pytest.mark.parametrize(("late_ms", "is_scheduled", "count"), [(0, True, 0), (1, True, 1), (1, False, 0)])
+def test_backup_is_overdue_after_an_hour_and_twice_its_duration(late_ms: int, is_scheduled: bool, count: int) -> None:
+    current = view(0, entry(0), now_ms=START_MS + DAY_MS + HOUR_MS + 2000 + late_ms)
+    assert [finding.code for finding in list_findings(current, is_scheduled=is_scheduled)] == count * ["backup_overdue"]
+
+
+@pytest.mark.parametrize(("kind", "restore_ms"), [(FULL, None), (FULL, 1), (LOGICAL, None)])
+def test_finding_of_a_failed_test_names_its_subject_and_its_repository(
+    kind: BackupKind, restore_ms: int | None
+) -> None:
+    tested = replace(entry(7, kind), verification=VerificationRecord("07", 1, 1, "bad page", restore_ms))
+    (finding,) = list_findings(view(7, tested), is_scheduled=False)
+    assert ("backup 07" in finding.message, "--type logical" in finding.hint) == (restore_ms is None, kind is LOGICAL)
+    assert qualify_findings([finding], 1) == [finding]
+    (second,) = qualify_findings([finding], 2)
+    assert (second.message.startswith("repository 2"), second.hint.count("--repo 2")) == (True, 2)

@@ -41,12 +41,16 @@ class Work:
         self._simulation = simulation
         self.damage: str | None = None
         self.queries: object = None
+        self.directories: set[object] = set()
         self.errors: dict[str, Exception] = {}
         """The failure of a dump, by node."""
         self.unlogged = AsyncMock(return_value=[])
 
-    async def verify_backup(self, repository: Repository, backup: BackupRecord, *_: object, **options: object) -> Any:
+    async def verify_backup(
+        self, repository: Repository, backup: BackupRecord, *arguments: object, **options: object
+    ) -> Any:
         self.queries = options["queries"]
+        self.directories.add(arguments[1])
         await asyncio.sleep(TEST_S)
         return VerificationRecord(backup.label, round(1000 * self._simulation.now_s), 7, self.damage, 5000)
 
@@ -267,7 +271,9 @@ async def test_result_of_a_test_restore_is_stored_and_published(simulation: Simu
 
 
 @in_simulated_time
-async def test_test_restores_leave_a_reserve_and_do_not_count_on_the_same_space(simulation: Simulation) -> None:
+async def test_test_restores_leave_a_reserve_and_do_not_count_on_the_same_space(
+    simulation: Simulation, work: Work
+) -> None:
     async with run_cluster(simulation, add_second_repository(simulation)) as cluster:
         cluster.change_view(2, is_enabled=True)
         needed_bytes = 2 * SECOND.size_bytes + SECOND.size_bytes // 10
@@ -278,6 +284,7 @@ async def test_test_restores_leave_a_reserve_and_do_not_count_on_the_same_space(
             simulation.free_bytes = free_bytes
             results = await asyncio.gather(verify(cluster), verify(cluster, repo=2), return_exceptions=True)
             assert [isinstance(result, VerificationRecord) for result in results] == [True, not count]
+        assert work.directories == {simulation.root / "n2" / f"{n}test-restore-n2" for n in ("", "second-")}
         assert (await operations.fetch_listing(cluster, 2)).repository == f"{simulation.root}/second/main-0a"
         assert (await get_summary(cluster, 2)).repository == f"{simulation.root}/second"
 
@@ -410,6 +417,8 @@ async def test_expiry_spans_versions_and_needs_the_policy(simulation: Simulation
         expire = partial(operations.expire_backups, cluster, ignore)
         (version,) = (await operations.fetch_listing(cluster)).earlier
         assert (version.cluster, len(version.listing.backups)) == (earlier.record.cluster, 3)
+        simulation.installation = replace(simulation.installation, version=(17, 0))
+        assert (await verify(cluster, "first")).label in await earlier.list_verifications()
         plan = await expire(dry_run=True)
         cluster.primary.is_policy_current = False
         with pytest.raises(HoldfastError, match="retention period"):
