@@ -450,6 +450,7 @@ class Simulation:
         """Return the data directory of a crashed node. It has the WAL since its checkpoint in segment 8."""
         segments = {f"pg_wal/{name(3, n)}": render_segment(name(3, n), n, []) for n in range(8, end.lsn // SIZE + 2)}
         others = {"pg_wal/00000003.history": ARCHIVE.history.text, "postmaster.pid": "", "standby.signal": ""}
+        others["pg_twophase/00000001"] = ""
         write_files(self.root / "saved", {**self.engine.files, **segments, **others})
         return self.root / "saved"
 

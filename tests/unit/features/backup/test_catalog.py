@@ -102,6 +102,7 @@ async def test_removal_takes_the_records_the_files_and_the_settings_of_the_expir
     listing = await catalog.read_earlier_listing(repository)
     kept = tuple(ListedBackup(backup) for backup in (DUMP, *ARCHIVE.backups) if backup.label not in expired)
     assert (listing.backups, listing.incomplete, bool(listing.windows)) == (kept, (), version_count > 0)
+    assert bool(await repository.store.list_objects("logical")) is (DUMP.label not in expired)
     assert len(await list_versions(repository)) == version_count
     assert bool(await repository.store.list_objects("pgbackrest")) == (version_count > 0)
     assert len(simulation.engine.backups) == (1 if version_count == 1 else 3)  # the engine cannot run without its files

@@ -96,7 +96,9 @@ class TestPlainRepository:
         with pytest.raises(BackupError, match=r"00000011\.history"):
             await self.open(simulation)
         simulation.engine.backups = [replace(SECOND, timeline=17)]
-        assert await (await self.open(simulation)).read_history() == CommittedHistory(17, "")
+        simulation.engine.segments.add(name(18, 9))
+        archive = await read_archive(await self.open(simulation, timeline=17))
+        assert (archive.history, len(archive.segments)) == (CommittedHistory(17, ""), 2)
 
     async def test_older_timeline_with_later_wal_or_backups_needs_a_choice(self, simulation: Simulation) -> None:
         simulation.engine.backups = [FIRST, SECOND, replace(SECOND, timeline=2)]

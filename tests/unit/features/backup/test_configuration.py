@@ -78,7 +78,8 @@ def test_version_that_the_backup_contains_applies_even_if_its_time_is_later() ->
 async def test_expiry_keeps_the_versions_of_the_window_whose_damage_or_loss_is_detected(tmp_path: Path) -> None:
     repository = Repository(mock.Mock(), open_store(BackupSettings(repository=str(tmp_path))), mock.Mock())
     stored = StoredConfiguration(ServerFiles({"work_mem": "5MB"}))
-    versions = [ConfigurationVersion.build(stored, WalPosition(1, Lsn(lsn)), 0) for lsn in (10, 20, 30)]
+    versions = [ConfigurationVersion.build(stored, WalPosition(17, Lsn(lsn)), 0) for lsn in (10, 20, 30)]
+    await repository.write_history(CommittedHistory(17, ""))
     for version in versions:
         await configuration.write_configuration(repository, version, stored)
     await configuration.expire_configuration(repository)

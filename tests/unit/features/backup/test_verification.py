@@ -18,7 +18,7 @@ from holdfast.features.backup.types import BackupRecord, VerificationRecord
 from holdfast.features.backup.verification import find_lost_segments, verify_backup
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.programs import ProgramResult
-from tests.support.features.backup.history import ARCHIVE, FIRST, SECOND, at, make_backup, name, remove
+from tests.support.features.backup.history import ARCHIVE, FIRST, SECOND, Record, at, make_backup, name, remove
 from tests.support.features.backup.simulation import COPY_S, START_S, Server, Simulation, simulation
 
 __all__ = ["simulation"]
@@ -104,6 +104,7 @@ async def test_all_wal_is_read_if_pgbackrest_doubts_any_and_three_faults_are_des
 
 
 async def test_every_invalid_record_since_the_last_faultless_test_is_found(simulation: Simulation) -> None:
+    simulation.records.append(Record(at(9.7), "Tablespace", "DROP 1"))
     simulation.invalid_lsns = {at(1.5), at(3.5), at(10.5)}
     await simulation.repository.add_verification(VerificationRecord("second", 1, 1, "an error"))
     assert (await verify(simulation)).damaged == (name(3, 10), name(1, 3), name(1, 1))
