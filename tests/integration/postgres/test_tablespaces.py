@@ -2,11 +2,12 @@
 
 import asyncio
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import mounts
 from holdfast.postgres.catalog_files import may_hold_data
@@ -31,7 +32,8 @@ async def test_directory_is_created_for_new_tablespace_but_not_for_existing_one(
     shutil.rmtree(location.parent)  # the standby has the same file system
     (finding,) = await primary.repairs.check_tablespaces()
     assert str(location) in finding.message
-    await standby.follow(lab.upstream("a"), member)
+    with suppress(PostgresError):  # the replay can end the server before the reload is confirmed
+        await standby.follow(lab.upstream("a"), member)
     await asyncio.wait_for(standby.exited.wait(), DEADLINE_S)
 
     await primary.kill()
