@@ -70,10 +70,16 @@ def test_mutants_are_judged_by_the_tests_of_their_lines(module: str, tmp_path: P
     recording.update([module], 1, tmp_path / "recording")  # recording it again would lose the first test
     assert len(recording.tests) == 2
 
+    harmless = replace_last_line(lsn.Lsn.__str__, 'return "0/10"')
+    stopped = Trials(recording, 400, tmp_path)
+    stopped.stop()
+    with pytest.raises(InterruptedError):
+        stopped.judge(harmless)
+
     trials = Trials(recording, 400, tmp_path)
     wrong = replace_last_line(lsn.Lsn.__str__, 'return "wrong"')
     assert trials.judge(wrong) == Verdict(Outcome.FULL, f"{module}::test_child")
-    assert trials.judge(replace_last_line(lsn.Lsn.__str__, 'return "0/10"')) == Verdict(Outcome.NOT_ASSERTED)
+    assert trials.judge(harmless) == Verdict(Outcome.NOT_ASSERTED)
     unexecuted = replace_last_line(lsn.Lsn.__repr__, 'return "wrong"')
     assert trials.judge(unexecuted) == Verdict(Outcome.NOT_EXECUTED)
 
@@ -84,3 +90,13 @@ def test_mutants_are_judged_by_the_tests_of_their_lines(module: str, tmp_path: P
 
     (ROOT / module).unlink()
     assert Trials(recording, 400, tmp_path).judge(wrong).outcome is Outcome.FULL, "the verdict is kept"
+
+
+def test_module_that_could_not_be_imported_is_reported_and_recorded_again(module: str, tmp_path: Path) -> None:
+    (ROOT / module).write_text(f"open({str(tmp_path / 'needed')!r}).close()\ndef test_a(): pass")
+    recording = Recording()
+    recording.update([module], 1, tmp_path / "recording")
+    assert (recording.failures, recording.tests) == (frozenset({module}), {})
+    (tmp_path / "needed").touch()
+    recording.update([module], 1, tmp_path / "recording")
+    assert (recording.failures, list(recording.tests)) == (frozenset(), [f"{module}::test_a"])

@@ -33,7 +33,7 @@ def find_command_lines(markdown: str) -> Iterator[str]:
 def find_unknown_words(line: str) -> list[str]:
     """Return the subcommands and options that do not exist. Values are not checked, as many are placeholders."""
     words = [word.strip("[]") for word in line.split()]
-    if words[:1] in (["test"], ["lint"]):
+    if words[:1] in (["test"], ["lint"], ["mutate"]):
         return []  # a command of the launcher
     length = max(count for count in range(len(words) + 1) if " ".join(words[:count]) in _COMMANDS)
     command = _COMMANDS[" ".join(words[:length])]

@@ -32,7 +32,7 @@ EXCLUDED_PATHS = tuple(line.removeprefix("!") for line in _QUICK_LINES if line.s
 _CLUSTER_TESTS = "tests/e2e/"
 _START_ORDER = (_CLUSTER_TESTS, "tests/lint/", "tests/sim/", "tests/unit/", "")
 """Long groups start first, so that the workers finish together."""
-_WORKERS_MAX = 12
+WORKERS_MAX = 12
 """Each process needs one of the 15 slots of `tests.support.ports`."""
 _MEMORY_DIR = "/dev/shm"
 _SPACE_PER_WORKER_BYTES = 2**30
@@ -69,8 +69,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.durations = 10
     # Extended tests inject disk faults, and their simulated hosts have their own /dev/shm.
     needs_disk = config.getoption("all") or any("extended" in argument for argument in config.args)
-    if not needs_disk and "TMPDIR" not in os.environ:
-        _keep_temporary_files_in_memory(config)
+    if not needs_disk and (parent := find_memory_dir(config.getoption("numprocesses", None) or 1)):
+        _keep_temporary_files_in(parent, config)
 
 
 def _find_changes(config: pytest.Config) -> list[str]:
@@ -93,14 +93,15 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
     return [f"changed files: {count}; their packages' tests are added (see --only-quick)"] if count else []
 
 
-def _keep_temporary_files_in_memory(config: pytest.Config) -> None:
-    """Point TMPDIR at a tmpfs, if it is large enough. Copying and syncing data directories is slow on a disk."""
-    if not os.access(_MEMORY_DIR, os.W_OK) or os.statvfs(_MEMORY_DIR).f_flag & os.ST_NOEXEC:
-        return
-    worker_count = config.getoption("numprocesses", None) or 1
-    if shutil.disk_usage(_MEMORY_DIR).free < worker_count * _SPACE_PER_WORKER_BYTES:
-        return
-    directory = tempfile.mkdtemp(prefix="hf", dir=_MEMORY_DIR)  # short, because socket paths have 107 bytes
+def find_memory_dir(worker_count: int) -> str | None:
+    """Return a tmpfs that is large enough, if TMPDIR is unset. Copying and syncing data directories is slow on disk."""
+    if "TMPDIR" in os.environ or not os.access(_MEMORY_DIR, os.W_OK) or os.statvfs(_MEMORY_DIR).f_flag & os.ST_NOEXEC:
+        return None
+    return _MEMORY_DIR if shutil.disk_usage(_MEMORY_DIR).free >= worker_count * _SPACE_PER_WORKER_BYTES else None
+
+
+def _keep_temporary_files_in(parent: str, config: pytest.Config) -> None:
+    directory = tempfile.mkdtemp(prefix="hf", dir=parent)  # short, because socket paths have 107 bytes
     os.chmod(directory, 0o1777)
     config.add_cleanup(lambda: shutil.rmtree(directory, ignore_errors=True))
     os.environ["TMPDIR"] = directory
@@ -148,10 +149,10 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     if _has_paths(config) or core_count == 1:
         return 0
     if config.getoption("all"):  # most extended tests keep a whole cluster busy
-        return min(max(2, core_count // 2), _WORKERS_MAX)
+        return min(max(2, core_count // 2), WORKERS_MAX)
     if config.getoption("full"):  # a cluster uses CPU time as long as it runs, so slowing its tests adds work
-        return min(core_count, _WORKERS_MAX)
-    return min(core_count + 1, _WORKERS_MAX)  # the extra worker runs while another waits for a server
+        return min(core_count, WORKERS_MAX)
+    return min(core_count + 1, WORKERS_MAX)  # the extra worker runs while another waits for a server
 
 
 @pytest.hookimpl(optionalhook=True)

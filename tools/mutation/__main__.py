@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import re
+import signal
 import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -14,6 +15,7 @@ from typing import Any
 
 import click
 
+from tests.support.tiers import WORKERS_MAX
 from tools.mutation.mutants import Mutant, draw
 from tools.mutation.recording import Recording, open_coverage
 from tools.mutation.runs import ROOT, SOURCES
@@ -47,7 +49,10 @@ type Result = dict[str, Any]
     help="Time for the tests of one mutant in each tier.",
 )
 @click.option(
-    "--jobs", type=click.IntRange(1), default=os.process_cpu_count(), help="Number of mutants that are tried at once."
+    "--jobs",
+    type=click.IntRange(1, WORKERS_MAX, clamp=True),
+    default=os.process_cpu_count(),
+    help="Number of mutants that are tried at once.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def main(
@@ -67,7 +72,12 @@ def main(
     if outside := [path for path in paths if not path.is_relative_to(SOURCES)]:
         raise click.UsageError(f"{outside[0]} is not in src/holdfast; name a package or a module there")
     changed = list_changed_lines(_read_diff(since)) if since else None
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
     recordings = _update_recordings(extended, jobs)
+    failures = sorted(name for recording in recordings for name in recording.failures)
+    for name in failures:
+        click.echo(f"{name} fails without a mutant, and is left out.", err=True)
     sources = recordings[0].sources
     lines: dict[str, Collection[int]] = {
         path: range(source.count("\n") + 2) if changed is None else changed[path]
@@ -79,7 +89,7 @@ def main(
     results = _try_mutants(mutants, [Trials(recording, budget_s, STATE_DIR) for recording in recordings], jobs)
     packages = summarize(results, _count_branches(recordings, lines))
     if as_json:
-        click.echo(json.dumps({"seed": seed, "packages": packages, "mutants": results}))
+        click.echo(json.dumps({"seed": seed, "packages": packages, "mutants": results, "failing_tests": failures}))
     else:
         click.echo(render(packages, results))
 
@@ -135,7 +145,11 @@ def _try_mutants(mutants: Sequence[Mutant], trials: Sequence[Trials], jobs: int)
         return result
 
     with ThreadPoolExecutor(jobs) as pool:
-        return list(pool.map(try_mutant, mutants))
+        try:
+            return list(pool.map(try_mutant, mutants))
+        finally:
+            for trial in trials:
+                trial.stop()
 
 
 def _name_package(path: str) -> str:

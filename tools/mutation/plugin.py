@@ -30,6 +30,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.timeout(timeouts_s[item.nodeid], func_only=True), append=False)
 
 
+def pytest_collectreport(report: pytest.CollectReport) -> None:
+    if report.failed and not (_DIRECTORY / "selection.json").exists():
+        _write_event(report.nodeid, "failed", 0.0)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     _write_event(item.nodeid, "started", 0.0)
@@ -37,7 +42,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     if recorder is not None:
         os.environ[CURRENT_TEST_VARIABLE] = str(_DIRECTORY / f"{os.getpid()}.test")
         recorder.begin_test(item.nodeid)
-    return (yield)
+    result = yield
+    _write_event(item.nodeid, "ended", 0.0)
+    return result
 
 
 @pytest.hookimpl(wrapper=True)

@@ -21,6 +21,8 @@ from tools.mutation.runs import ROOT, SOURCES, probe_directory, read_events, sta
 
 type Arc = tuple[int, int]
 
+_NEAR_LINES = 2
+"""The line before a change can be one that is never executed, such as ``else:``."""
 _MODULES_PER_RUN = 150
 _EXTENDED_MODULES_PER_RUN = 10
 """An interruption loses one run, and each run starts the shared cluster again."""
@@ -32,6 +34,18 @@ class RecordedTest:
 
     duration_s: float
     lines: dict[str, int]
+
+
+@dataclass
+class _Edit:
+    """``numbers`` renumbers the unchanged lines. The bits mark the old lines near a change, and the new ones."""
+
+    numbers: dict[int, int] = field(default_factory=dict)
+    near_bits: int = 0
+    new_bits: int = 0
+
+    def renumber(self, bits: int) -> int:
+        return sum(1 << new for old, new in self.numbers.items() if bits >> old & 1) if bits else 0
 
 
 @dataclass
@@ -47,6 +61,8 @@ class Recording:
     modules: dict[str, str] = field(default_factory=dict)
     arcs: dict[str, set[Arc]] = field(default_factory=dict)
     is_extended: bool = False
+    failures: frozenset[str] = frozenset()
+    """The IDs of the tests and modules that failed without a mutant."""
 
     @classmethod
     def load(cls, path: Path, *, is_extended: bool = False) -> Self:
@@ -64,11 +80,12 @@ class Recording:
     def update(self, modules: Sequence[str], worker_count: int, path: Path) -> None:
         """Adapt to the present sources, and record those of these test modules that are new or have changed.
 
-        The progress is saved to ``path``. A test that fails is left out until its module changes.
+        The progress is saved to ``path``. A test that fails is left out, and its module is recorded again next time.
         """
         self.follow_sources({file.relative_to(SOURCES).as_posix(): file.read_text() for file in SOURCES.rglob("*.py")})
         digests = {module: _compute_digest(module) for module in {*modules, *self.modules}}
-        self._keep({module for module, digest in self.modules.items() if digests[module] == digest})
+        failed = {name.partition("::")[0] for name in self.failures}
+        self._keep({module for module, digest in self.modules.items() if digests[module] == digest} - failed)
         self._save(path)
         stale = [module for module in modules if module not in self.modules]
         run_count = math.ceil(len(stale) / (_EXTENDED_MODULES_PER_RUN if self.is_extended else _MODULES_PER_RUN))
@@ -83,24 +100,32 @@ class Recording:
     def _keep(self, modules: Collection[str]) -> None:
         self.modules = {module: digest for module, digest in self.modules.items() if module in modules}
         self.tests = {name: test for name, test in self.tests.items() if name.partition("::")[0] in modules}
+        self.failures = frozenset(name for name in self.failures if name.partition("::")[0] in modules)
 
     def follow_sources(self, sources: dict[str, str]) -> None:
-        """Renumber the lines. A changed line counts as executed by the tests of what it replaces or follows."""
-        for path, old in self.sources.items():
-            if sources.get(path) == old:
-                continue
-            origins, unchanged = _compare(old, sources.get(path, ""))
-            for test in self.tests.values():
-                if bits := test.lines.get(path):
-                    test.lines[path] = sum(1 << line for line, origin in origins.items() if bits & origin)
+        """Renumber the lines. A test that came near any change may execute all new lines, wherever they are."""
+        edits = {
+            path: _compare(self.sources.get(path, ""), source)
+            for path, source in sources.items()
+            if source != self.sources.get(path)
+        }
+        for test in self.tests.values():
+            is_affected = any(test.lines.get(path, 0) & edit.near_bits for path, edit in edits.items())
+            for path, edit in edits.items():
+                bits = test.lines.pop(path, 0)
+                if bits := edit.renumber(bits) | (edit.new_bits if is_affected else 0):
+                    test.lines[path] = bits
+        for path, edit in edits.items():
+            numbers = edit.numbers | {-old: -new for old, new in edit.numbers.items()}  # the exits from functions
             arcs = self.arcs.get(path, ())
-            self.arcs[path] = {(unchanged[a], unchanged[b]) for a, b in arcs if a in unchanged and b in unchanged}
+            self.arcs[path] = {(numbers[a], numbers[b]) for a, b in arcs if a in numbers and b in numbers}
         self.sources = sources
 
     def _record(self, modules: Sequence[str], worker_count: int) -> None:
         options = ["--tb=short", f"--numprocesses={worker_count}", "--no-loadscope-reorder", *self.tier_options]
+        options.append("--max-worker-restart=0")  # after replacing a crashed worker, pytest-xdist can wait forever
         lines: dict[str, dict[str, int]] = defaultdict(dict)
-        with probe_directory() as directory:
+        with probe_directory(worker_count, needs_disk=self.is_extended) as directory:
             paths = [str(SOURCES / path) for path in self.sources]
             (directory / "multiline").write_bytes(marshal.dumps({path: compute_multiline_map(path) for path in paths}))
             status = start_pytest(directory, [*options, *modules], is_silent=False).wait()
@@ -113,6 +138,10 @@ class Recording:
                     lines[test][path] = lines[test].get(path, 0) | bits
             events = read_events(directory)
         failed = {test for test, outcome, _ in events if outcome == "failed"}
+        ended = {test for test, outcome, _ in events if outcome == "ended"}
+        if crashed := {test for test, outcome, _ in events if outcome == "started"} - ended:
+            raise SystemExit(f"could not record the coverage: pytest crashed in {min(crashed)}; see its output")
+        self.failures |= failed
         for test, outcome, duration_s in events:
             if outcome == "passed" and test not in failed:
                 self.tests[test] = RecordedTest(duration_s, lines[test])
@@ -132,23 +161,17 @@ def _compute_digest(module: str) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest() if path.exists() else ""
 
 
-def _compare(old: str, new: str) -> tuple[dict[int, int], dict[int, int]]:
-    """Return the bits of the old lines from which each new line derives, and the new numbers of unchanged lines.
-
-    The latter includes negative numbers, by which coverage.py denotes the exit from a function.
-    """
-    origins = {}
-    unchanged = {}
+def _compare(old: str, new: str) -> _Edit:
+    edit = _Edit()
     matcher = difflib.SequenceMatcher(None, old.splitlines(), new.splitlines(), autojunk=False)
     for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
-        for offset in range(1, new_end - new_start + 1):
-            if tag == "equal":
-                origins[new_start + offset] = 1 << (old_start + offset)
-                unchanged[old_start + offset] = new_start + offset
-                unchanged[-old_start - offset] = -new_start - offset
-            else:
-                origins[new_start + offset] = sum(1 << line for line in range(old_start, old_end + 1))
-    return origins, unchanged
+        new_lines = range(new_start + 1, new_end + 1)
+        if tag == "equal":
+            edit.numbers.update(zip(range(old_start + 1, old_end + 1), new_lines, strict=True))
+        else:
+            edit.near_bits |= sum(1 << line for line in range(max(old_start + 1 - _NEAR_LINES, 0), old_end + 1))
+            edit.new_bits |= sum(1 << line for line in new_lines)
+    return edit
 
 
 def _read_arcs(directory: Path) -> Iterator[tuple[set[str], str, set[Arc]]]:

@@ -12,10 +12,10 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from tests.support.tiers import is_quick
+from tests.support.tiers import QUICK_LIST, is_quick
 from tools.mutation.mutants import Mutant, list_statement_lines
 from tools.mutation.recording import RecordedTest, Recording
-from tools.mutation.runs import probe_directory, read_events, start_pytest
+from tools.mutation.runs import ROOT, probe_directory, read_events, start_pytest
 
 _START_S = 2.0
 """Approximate cost of starting pytest."""
@@ -54,12 +54,24 @@ class Trials:
         self._recording = recording
         self._budget_s = budget_s
         self._passes_alone: dict[str, bool] = {}
-        version = json.dumps([recording.sources, recording.modules, recording.is_extended], sort_keys=True)
+        self._is_stopped = False
+        shared = [QUICK_LIST, *(ROOT / "tests/support").rglob("*.py"), *(ROOT / "tests").rglob("conftest.py")]
+        inputs = [
+            recording.sources,
+            recording.modules,
+            sorted(recording.tests),
+            [p.read_text() for p in sorted(shared)],
+        ]
+        version = json.dumps(inputs, sort_keys=True)
         self._directory = state_dir / hashlib.sha256(version.encode()).hexdigest()[:16]
         self._directory.mkdir(exist_ok=True)
 
+    def stop(self) -> None:
+        """Make the calls of `judge` in other threads end their processes and raise `InterruptedError`."""
+        self._is_stopped = True
+
     def judge(self, mutant: Mutant) -> Verdict:
-        """Return the verdict, which is kept until a source file or a test module changes, or the budget is raised."""
+        """Return the verdict, which is kept until the sources or the tests change, or the budget is raised."""
         path = self._directory / hashlib.sha256(f"{mutant.path} {mutant.source}".encode()).hexdigest()[:16]
         fields = json.loads(path.read_text()) if path.exists() else {}
         if not fields or (fields["untried_count"] and fields["budget_s"] < self._budget_s):
@@ -112,7 +124,7 @@ class Trials:
         """Run tests of one module. Return the first that failed, hung, crashed or could not be imported, or ""."""
         timeouts_s = {name: _TIMEOUT_MIN_S + _SLOWDOWN_MAX * self._recording.tests[name].duration_s for name in names}
         silence_max_s = _FIXTURE_TIMEOUT_S + _SLOWDOWN_MAX * _estimate_servers_s(names[0]) + max(timeouts_s.values())
-        with probe_directory() as directory:
+        with probe_directory(1, needs_disk=self._recording.is_extended) as directory:
             (directory / "selection.json").write_text(json.dumps(timeouts_s))
             if mutant is not None:
                 module = f"holdfast/{mutant.path}".removesuffix(".py").removesuffix("/__init__").replace("/", ".")
@@ -121,15 +133,18 @@ class Trials:
             process = start_pytest(directory, arguments, is_silent=True)
             events: list[tuple[str, str, float]] = []
             deadline = time.monotonic() + silence_max_s
-            while process.returncode is None and time.monotonic() < deadline:
+            while process.returncode is None and time.monotonic() < deadline and not self._is_stopped:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(1)
                 if len(latest := read_events(directory)) > len(events):
                     events = latest
                     deadline = time.monotonic() + silence_max_s
             process.kill()
-            if process.wait() == 0:
-                return ""
+            status = process.wait()
+        if self._is_stopped:
+            raise InterruptedError
+        if status == 0:
+            return ""
         return events[-1][0] if events else names[0]
 
 
