@@ -167,6 +167,7 @@ class SessionHarness:
         self.client.session, self.client.timer, self.client.output = self.session, self.session.timer, self.sink
         self.backends: list[Backend] = []
         self.held_back = b""
+        self._has_reopened_during_wait = False
         self.fast_batches = self.waits = self.admission_waits = self.admission_timeouts = 0
         if self.session.pool is None:
             self.session.start(self._new_server().connection, {"x": "y"})
@@ -296,12 +297,21 @@ class SessionHarness:
             session._resume_after_wait(None)
 
     def close_admission(self) -> None:
-        """Close admission."""
-        self.endpoint.admission.limiter.limit = 0
+        """Close admission, unless it has opened during the present wait.
+
+        The path that waits for admission first then has its permit, but the one that waits for a connection does not.
+        """
+        if not self._has_reopened_during_wait:
+            self.endpoint.admission.limiter.limit = 0
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self.session._wait_task is not None or self.session.fast_path.wait is not None
 
     def open_admission(self) -> None:
         """Reopen admission."""
         admission_wait = self._get_admission_wait()
+        self._has_reopened_during_wait |= self._is_waiting and self.endpoint.admission.limiter.limit == 0
         self.endpoint.admission.limiter.limit = None
         self.endpoint.admission._admit_waiters()
         if admission_wait is not None:
@@ -390,6 +400,7 @@ class SessionHarness:
     def observe(self) -> tuple[object, ...]:
         """Run deferred callbacks, and return everything that the client and the servers have received."""
         self._soon.run()
+        self._has_reopened_during_wait &= self._is_waiting
         assert bool(self.session.exchange.fast_batch.data) is self.session.fast_path.has_batch
         if self.session._waiter is None and self.session._wait_task is None:
             self.session.abandon_task_waiter()  # the wait was canceled after a connection had been assigned

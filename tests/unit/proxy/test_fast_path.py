@@ -172,6 +172,17 @@ ADMITTED_AFTER_LOST_RESET: list[Event] = [
     ("answer", (100,)),
 ]
 """Only the general path acquires and releases a connection before it waits for admission."""
+CLOSED_AGAIN_DURING_WAIT: list[Event] = [
+    *_round(_parse_and_execute(b"", b"select 1", b"", bytes(4))),
+    ("queue_server_output", (m.fatal("57P01", "bye").encode(),)),
+    *_round(m.query("insert into t values (1)")),
+    ("close_admission", ()),
+    ("send", (m.query("select 1"), 0)),
+    ("open_admission", ()),
+    ("close_admission", ()),
+    ("attach", ()),
+]
+"""The pool has no connection, and only the fast path is admitted before it gets one."""
 LOST_AFTER_PIPELINED_ERROR: list[Event] = [
     ("send", (_parse_and_execute(b"", b"select late 1/0", b"", bytes(4)), 0)),
     ("send", (_parse_and_execute(b"s1", b"select 1", b"", bytes(4)), 0)),
@@ -380,6 +391,7 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     @example(RELEASED_BEFORE_ADMISSION)
     @example(ADMITTED_AFTER_LOST_RESET)
     @example(REFUSED_IN_EITHER_LINE)
+    @example(CLOSED_AGAIN_DURING_WAIT)
     @example([("set_lease_valid", (False,)), ("send", (m.query("select 1"), 0)), ("answer", (100,)), ("cancel", ())])
     def play(events: list[Event]) -> None:
         seen.update(asyncio.run(_compare(pooling, events, tracking=tracking)))
