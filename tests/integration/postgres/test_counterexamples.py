@@ -258,10 +258,11 @@ async def test_incomplete_clone_does_not_confirm_commits_under_old_name(lab: Lab
     async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("a", WAITING)
         renewed = Member("b", new_incarnation())
-        copying = asyncio.ensure_future(standby.clone(lab.upstream("a"), renewed, lambda step, fraction: None))
-        while not copying.done():
-            seen = await lab.execute("a", named)
-            names |= {name for (name,) in seen}
+        async with await lab.connect("a") as observer:  # the copy can take less time than a login
+            copying = asyncio.ensure_future(standby.clone(lab.upstream("a"), renewed, lambda step, fraction: None))
+            while not copying.done():
+                cursor = await observer.execute(named.encode())
+                names |= {name for (name,) in await cursor.fetchall()}
         await copying
         await lab.join(standby, "a", renewed)
         target = await primary.read_flush_lsn()
