@@ -1,4 +1,4 @@
-"""Starvation of single processes, which costs the rest of the machine almost no CPU time."""
+"""Starvation of single processes, which costs the rest of the machine only a part of one core."""
 
 import os
 import subprocess
@@ -11,7 +11,8 @@ from pathlib import Path
 def starve(pid: int) -> Iterator[None]:
     """Leave a process at most a twentieth of a core. Its priority is not restored."""
     cpus = {min(os.sched_getaffinity(0))}
-    with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as rival:
+    # In pytest's session, the rival would share the weight of its autogroup with the other workers.
+    with subprocess.Popen(["sh", "-c", "while :; do :; done"], start_new_session=True) as rival:
         try:
             os.sched_setaffinity(rival.pid, cpus)
             os.setpriority(os.PRIO_PROCESS, rival.pid, max(12, os.getpriority(os.PRIO_PROCESS, 0)))
