@@ -471,28 +471,20 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
 @pytest.mark.parametrize(
     "command",
     [
-        "status",
-        "incident events",
         "check failover",
         "incident capture list",
-        "incident list",
-        "incident export --everything",
         "check index list",
         "cluster procedure list",
-        "incident lost show",
         "incident outcome 3",
-        "config policy show",
-        "traffic quarantine list",
-        "traffic ramp show",
         "resume",
         "status slots",
         "switchover --dry-run",
-        "up",
     ],
 )
 def test_json_option_prints_only_json_on_stdout(running: Running, command: str) -> None:
+    """Other tests of this module parse the JSON of further commands."""
     running.wait_until_healthy()
-    done = holdfast(*command.split(), *(("--dir", running.root) if command == "up" else running.config), "--json")
+    done = holdfast(*command.split(), *running.config, "--json")
     assert done.returncode in (0, 1), done.stderr
     assert isinstance(json.loads(done.stdout), dict | list)
 

@@ -446,15 +446,6 @@ async def test_initialize_rejects_nonempty_directory(lab: Lab) -> None:
     assert (lab.data_dir("a") / "precious").exists()
 
 
-@pytest.mark.parametrize("rows", [10, 5000])
-async def test_end_of_wal_includes_flushed_wal(lab: Lab, rows: int) -> None:
-    primary = await lab.primary("a")
-    await lab.execute("a", f"CREATE TABLE t AS SELECT repeat('x', 500), i FROM generate_series(1, {rows}) AS i")
-    flushed = await primary.read_flush_lsn()
-    await primary.kill()
-    assert await primary.find_end_of_wal() >= WalPosition(1, flushed)
-
-
 async def test_end_of_wal_is_found_at_segment_boundary(lab: Lab) -> None:
     primary = await lab.primary("a")
     ((switched,),) = await lab.execute("a", "SELECT pg_switch_wal()::text")

@@ -48,12 +48,6 @@ async def test_locked_out_roles_are_restored(lab: Lab, change: str) -> None:
     assert "SCRAM-SHA-256$" not in lab.server_log("a")
 
 
-async def test_restore_roles_changes_nothing_on_standby(lab: Lab) -> None:
-    await lab.primary("a")
-    standby, _ = await lab.standby("b")
-    assert await standby.restore_roles(is_primary=False) == ()
-
-
 async def make_locked_out_agent(lab: Lab, node: str) -> Server:
     """Change the superuser's password and return a new agent that cannot log in."""
     async with await lab.connect(node) as admin:

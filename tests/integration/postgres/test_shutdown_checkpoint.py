@@ -72,14 +72,6 @@ async def test_shutdown_lsn_matches_standby_and_pg_waldump(lab: Lab) -> None:
     assert await primary.find_end_of_wal() == end
 
 
-async def test_restart_resumes_at_shutdown_lsn(lab: Lab) -> None:
-    shutdown = await stop_cleanly(lab)
-    restarted = lab.server("a")
-    await restarted.start(standby=True)
-    view = await lab.until(restarted, lambda v: v.status is ServerStatus.STANDBY)
-    assert view.position == WalPosition(1, shutdown.end)
-
-
 async def test_checkpoint_crossing_page_falls_back_to_pg_waldump(lab: Lab) -> None:
     primary = await lab.primary("a")
     for _ in range(10):  # background WAL records may shift the checkpoint

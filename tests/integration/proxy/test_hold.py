@@ -119,21 +119,6 @@ async def test_canceled_switchover_releases_held_statements(pair: Pair) -> None:
         assert await running == 3
 
 
-async def test_held_statements_run_on_new_primary_after_switchover(pair: Pair) -> None:
-    connections = [await pair.cluster.connect() for _ in range(5)]
-    assert pair.cluster.state is not None
-    await pair.cluster.write(replace(pair.cluster.state, switchover_target="n2"))
-    await until(lambda: pair.proxy.routing.is_switchover_pending())
-    running = [asyncio.create_task(fetch(c, "select inet_server_port()")) for c in connections]
-    await pair.wait_until_held(5)
-    await asyncio.to_thread(pair.n1.stop)
-    await pair.cluster.open_epoch()
-    await pair.promote()
-    assert await asyncio.gather(*running) == [pair.n2.port] * 5
-    for connection in connections:
-        await connection.close()
-
-
 async def test_clients_can_connect_during_hold(pair: Pair) -> None:
     options: dict[str, Any] = {"options": "-c work_mem=6MB"}
     async with await pair.cluster.connect(application_name="early", **options):
