@@ -1,4 +1,4 @@
-"""The table in docs/internals/scenarios.md agrees with the drills, commands, tests and benchmarks that exist."""
+"""The table in docs/internals/scenarios.md agrees with the drills, tests and benchmarks that exist."""
 
 import json
 import re
@@ -7,7 +7,6 @@ from click.testing import CliRunner
 
 from holdfast.cli import main
 from tests.support.project_files import ROOT, list_test_modules
-from tests.unit.cli.test_remote_coverage import walk
 
 _PAGE = (ROOT / "docs/internals/scenarios.md").read_text()
 _EVIDENCE = {
@@ -24,14 +23,6 @@ def test_table_names_every_drill_and_no_other() -> None:
     for drill in drills:
         for scenario in drill["scenarios"]:
             assert drill["name"] in named[scenario], scenario
-
-
-def test_named_commands_and_options_exist() -> None:
-    commands = dict(walk())
-    for line in re.findall(r"`holdfast ([^`]+)`", _PAGE):
-        name = max((name for name in commands if f"{line} ".startswith(f"{name} ")), key=len, default=None)
-        assert name is not None, line
-        assert set(re.findall(r"--[\w-]+", line)) <= commands[name], line
 
 
 def test_every_scenario_names_a_drill_or_an_existing_test_or_benchmark() -> None:

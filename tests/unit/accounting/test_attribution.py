@@ -3,10 +3,8 @@
 from typing import Any
 
 from holdfast.accounting.attribution import attribute_transactions, filter_in_doubt
-from holdfast.accounting.rules import MAX_CLIENTS_NAMED, OutcomeEvidence, decide_outcome
 from holdfast.core.model.client_identity import ClientIdentity, InterruptedOutcome
 from holdfast.core.model.event import Event
-from holdfast.core.model.outcome import TransactionOutcome, XactStatus
 from tests.support.ha.event_histories import event
 
 
@@ -60,19 +58,3 @@ def test_malformed_entries_are_skipped() -> None:
 def test_client_description_omits_missing_fields() -> None:
     assert ClientIdentity("alice", "app", "billing", "10.0.0.7:5").description == "alice@app (billing) from 10.0.0.7:5"
     assert ClientIdentity("alice", "app").description == "alice@app from an unknown address"
-
-
-def test_unknown_outcome_lists_in_doubt_clients() -> None:
-    events = (
-        outcomes_event(*(entry(n) for n in range(MAX_CLIENTS_NAMED + 2)), entry(50, "rolled_back"), entry(51, epoch=2)),
-    )
-    evidence = OutcomeEvidence(2, XactStatus.ABORTED, False, (), (), events=events)
-    result = decide_outcome(800, 1, evidence)
-    assert result.outcome is TransactionOutcome.UNKNOWN
-    named = [line for line in result.evidence if "in-doubt client" in line]
-    assert len(named) == MAX_CLIENTS_NAMED
-    assert (
-        f"in-doubt client in epoch 1: u{MAX_CLIENTS_NAMED + 1}@app (shop) from 10.0.0.7:{MAX_CLIENTS_NAMED + 1}"
-        in named
-    )
-    assert "and 2 more: see `holdfast incident lost show`" in result.evidence

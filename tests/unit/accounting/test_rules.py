@@ -283,8 +283,8 @@ def test_unknown_outcome_names_a_limited_number_of_clients_in_doubt(count: int) 
     clients += [client | {"outcome": "rolled_back", "epoch": 1}, client | {"outcome": "unknown", "epoch": 2}]
     evidence = with_events(NOT_LISTED, Event(3, "proxy", "outcomes.unknown", 2, None, {"clients": clients}))
     added = decide_outcome(1000, 1, evidence).evidence[len(decide_outcome(1000, 1, NOT_LISTED).evidence) :]
-    assert ["u@d" in line for line in added] == [n < MAX_CLIENTS_NAMED for n in range(count)]
-    assert ("and 1 more" in added[-1]) == (count > MAX_CLIENTS_NAMED)
+    assert ["epoch 1: u@d" in line for line in added] == [n < MAX_CLIENTS_NAMED for n in range(count)]
+    assert ("and 1 more" in added[-1]) == ("`holdfast incident lost show`" in added[-1]) == (count > MAX_CLIENTS_NAMED)
 
 
 def test_unplanned_region_promotion_puts_only_the_epoch_before_it_in_doubt() -> None:

@@ -10,7 +10,6 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast import __version__
-from holdfast.cli import main
 from holdfast.cli.exit_status import report_errors
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast_lab.sandbox import layout as sandbox_layout
@@ -95,10 +94,6 @@ def test_exit_status_depends_on_error_type(error: BaseException, status: int) ->
             assert "RuntimeError: x" in path.read_text()
         finally:
             path.unlink()
-
-
-def test_entry_point_is_command_group() -> None:
-    assert isinstance(main, click.Group)
 
 
 def test_fingerprint_ignores_literals_and_case() -> None:

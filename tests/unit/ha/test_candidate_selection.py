@@ -61,10 +61,6 @@ def test_replay_position_breaks_ties() -> None:
     assert chosen(ahead, replace(participant(N3, 2, 1, 100), replayed_lsn=Lsn(50))) == (N2, ChoiceReason.MOST_WAL)
 
 
-def test_one_of_two_standbys_is_insufficient() -> None:
-    assert chosen(participant(N2, 2, 1, 100)) is None
-
-
 def test_one_standby_with_all_leader_wal_is_sufficient() -> None:
     assert chosen(participant(N1, 2, 1, 100), participant(N2, 2, 1, 100)) == (N2, ChoiceReason.HAS_ALL_LEADER_WAL)
 

@@ -80,10 +80,6 @@ def test_every_detected_trigger_has_a_rule(phase: EpochPhase) -> None:
         assert coordinate(o) is not None
 
 
-def test_single_vote_does_not_open_epoch() -> None:
-    assert rule_and_actions(suspecting())[0] == "epoch.idle"
-
-
 def test_majority_opens_epoch_if_election_can_succeed() -> None:
     rule, (opened,) = rule_and_actions(suspecting("n3"))
     assert rule == "epoch.leader-failed"

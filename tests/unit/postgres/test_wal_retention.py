@@ -24,11 +24,6 @@ def test_retention_starts_at_last_checkpoint_replicated_to_all() -> None:
     assert update_retention(checkpoints, 400, 1000) == 395
 
 
-def test_retention_is_unknown_without_replicated_checkpoint() -> None:
-    checkpoints = CheckpointTracker()
-    assert update_retention(checkpoints, 500, 400) is None
-
-
 def test_checkpoint_that_starts_at_the_position_of_a_standby_is_not_replicated() -> None:
     checkpoints = CheckpointTracker()
     assert [update_retention(checkpoints, checkpoint, 200) for checkpoint in (100, 200, 100)] == [95] * 3

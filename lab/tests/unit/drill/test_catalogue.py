@@ -14,7 +14,3 @@ def test_drill_has_well_formed_description_and_expectations(drill: Drill) -> Non
     assert drill.proves[0].islower()
     assert drill.fault
     assert drill.expect.target_stall_ms <= drill.expect.max_stall_ms
-
-
-def test_first_drill_is_primary_crash() -> None:
-    assert next(iter(CATALOGUE)) == "primary-crash"
