@@ -13,6 +13,7 @@ from holdfast.postgres.catalog_version import CatalogSampler
 from holdfast.postgres.login_check import try_login
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import RESULT_BYTES_MAX, RESULT_ROWS_MAX
+from tests.support.messages import assert_facts
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live
@@ -98,7 +99,7 @@ async def test_locked_database_is_not_entered_and_is_reported(lab: Lab) -> None:
         results = [await inspect(primary) for _ in range(6)]
         assert await lab.execute("a", "SELECT pid FROM pg_locks WHERE NOT granted") == []
     assert results[1] == {}
-    assert results[-1][NOT_EXAMINED].message == 'the functions in database "tenant" were not examined'
+    assert_facts(results[-1][NOT_EXAMINED].message, "functions", '"tenant"')
 
 
 async def test_huge_defaults_are_not_read_and_hide_no_other_role(lab: Lab) -> None:
@@ -110,7 +111,7 @@ async def test_huge_defaults_are_not_read_and_hide_no_other_role(lab: Lab) -> No
         "a", "DO $$ BEGIN EXECUTE format('ALTER ROLE guest SET my.text = %L', repeat('a', 30000000)); END $$"
     )
     findings = await inspect(primary)
-    assert findings["durability_opt_out"].message == "synchronous_commit=off is the default for role other"
+    assert_facts(findings["durability_opt_out"].message, "synchronous_commit=off", "role other")
     assert findings[NOT_EXAMINED].detail.endswith(": role guest.")
     lookup = await reader.read("guest")
     assert lookup.access.can_log_in

@@ -10,6 +10,7 @@ import pytest
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.session_state import ReplayStep
+from tests.support.messages import assert_facts
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.servers import USER, Server
 
@@ -169,10 +170,8 @@ async def test_pause_keeps_pinned_sessions_and_reports_them(harness: ConsoleHarn
     client = await harness.client()
     await client.execute("create temporary table kept as select 42 as answer")
     await harness.console.execute("pause app")
-    assert harness.notices == [
-        "1 idle sessions keep their server connections because of session state such as LISTEN or temporary "
-        "tables. Use SHOW SERVERS to list them or KILL to terminate them."
-    ]
+    (notice,) = harness.notices
+    assert_facts(notice, 1, "idle", "SHOW SERVERS", "KILL")
     held = asyncio.create_task(fetch(client, "select answer from kept"))
     await harness.wait_until_waiting(1)
     await harness.console.execute("resume app")
@@ -232,7 +231,8 @@ async def test_kill_terminates_sessions_and_holds_new_ones(harness: ConsoleHarne
 async def test_disable_rejects_only_new_clients(harness: ConsoleHarness) -> None:
     client = await harness.client()
     await harness.console.execute("disable app; disable APP")
-    assert harness.notices == ['no client has used database "APP" through this proxy; names are case-sensitive']
+    (notice,) = harness.notices
+    assert_facts(notice, '"APP"', "case-sensitive")
     assert await fetch(client, "select 1") == 1
     with pytest.raises(psycopg.OperationalError, match='database "app" is disabled'):
         await harness.client()

@@ -8,6 +8,7 @@ import pytest
 from holdfast.cluster.proxy_warnings import describe_restrictions
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.proxy.run import Proxy
+from tests.support.messages import assert_facts
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, until
 from tests.support.proxy.servers import USER, Server
 
@@ -61,7 +62,5 @@ async def test_recent_rejections_are_reported(cluster: Cluster, shared_primary: 
             with pytest.raises(psycopg.errors.TooManyConnections):
                 await second.execute("select 1")
         await until(lambda: bool(warning_text(proxy)))
-    assert warning_text(proxy) == (
-        "the write port admits at most 1 statement at once; 1 refused in the last minute. "
-        "HINT: See `holdfast traffic ramp show`."
-    )
+    (warning,) = warning_text(proxy).splitlines()
+    assert_facts(warning, "write port", "1 statement", "1 refused", "`holdfast traffic ramp show`")

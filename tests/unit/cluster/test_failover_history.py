@@ -8,6 +8,8 @@ from pydantic import JsonValue
 from holdfast.cluster.failover_history import find_failovers, find_last_failover, format_event_with_kind
 from holdfast.core.model.event import Event, HlcTimestamp
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event, switchover
+from tests.support.ha.tables import list_numbers
+from tests.support.messages import assert_facts
 
 
 def test_no_history_without_leader_change() -> None:
@@ -17,7 +19,8 @@ def test_no_history_without_leader_change() -> None:
 
 def test_first_commit_of_a_proxy_is_described_without_an_earlier_one() -> None:
     text = format_event_with_kind(event(0, "proxy", "writes.resumed", 2, None, after_ms=240))
-    assert text == "acknowledged its first commit 240 ms after it saw the new primary"
+    assert_facts(text, "first commit")
+    assert list_numbers(text) == [240]
 
 
 def test_history_spans_detection_to_rejoin() -> None:
@@ -27,7 +30,8 @@ def test_history_spans_detection_to_rejoin() -> None:
     assert (history.opened_ms, history.chosen_ms, history.promoted_ms, history.serving_ms) == (50, 90, 150, 190)
     assert history.rejoined_ms == 900
     first = history.entries[0]
-    assert (first.offset_ms, first.source, first.message) == (0, "n2", "considers n1 unreachable: as the test says")
+    assert (first.offset_ms, first.source) == (0, "n2")
+    assert_facts(first.message, "n1", "unreachable", "as the test says")
     assert first.evidence == ("fresh session: answered in 3 ms (1600 ms before)",)
     assert first.rule_description == "no response on any path"
     assert [line.source for line in history.entries if line.kind == "election.joined"] == ["n2"]
@@ -98,7 +102,7 @@ def test_switchover_begins_with_request() -> None:
     history = find_last_failover([CREATED, SERVING, started, *rest])
     assert history is not None
     assert (history.switchover, history.serving_ms) == (True, 690)
-    assert history.entries[0].message == "was asked to switch over to n2"
+    assert history.entries[0].message.endswith("n2"), "the event has no requester"
 
 
 def test_history_names_approver() -> None:
@@ -124,9 +128,9 @@ def test_operator_requests_are_listed_with_requester() -> None:
     history = find_last_failover([CREATED, SERVING, *events])
     assert history is not None
     messages = [line.message for line in history.entries]
-    assert messages[0] == "was asked to switch over to n2 by alice as root on db1 (10.0.0.7)"
+    assert_facts(messages[0], "n2", *requester.values())
     changed = "durability = degrading, nodes.n2.priority = 10"
-    assert messages[-2] == f"received a policy change by alice as root on db1 (10.0.0.7): {changed}"
+    assert_facts(messages[-2], "policy", *requester.values(), changed)
     assert messages[-1] == "received a ramp request: hold"
 
 

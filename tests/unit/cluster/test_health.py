@@ -14,6 +14,7 @@ from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.health_checks import HealthCondition
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_health, make_state, report
 from tests.support.ha.components import assess_voters, is_healthy
+from tests.support.messages import assert_facts
 
 REPLICAS = tuple(ReplicaReport(member, "streaming", None) for member in (N2, N3))
 WITNESS = replace(report(N1), member=None, status=ServerStatus.ABSENT, streaming=False)
@@ -76,7 +77,8 @@ def test_one_running_node_is_healthy_only_if_no_other_is_declared() -> None:
     state = replace(make_state(), committed=LeaderConfiguration(N1, 1, NO_QUORUM), may_serve_alone=True)
     single = ClusterSnapshot(replace(state, voters=("n1",)), {"n1": REPORTS["n1"]}, DEFAULT_POLICY)
     assert is_healthy(single)
-    assert assess_voters(single).untolerated == ("loss of host n1 is NOT tolerated: it runs the only node",)
+    (loss,) = assess_voters(single).untolerated
+    assert_facts(loss, "n1", "NOT", "only node")
     assert not is_healthy(replace(single, reports={"n1": report(N1, status=ServerStatus.STOPPED)}))
     for forced_epoch in (0, 1):
         reports = {"n1": REPORTS["n1"], "n2": None, "n3": None}

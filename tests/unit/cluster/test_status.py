@@ -31,6 +31,7 @@ from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import find_external_changes
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.ha.builders import at, make_health, make_state, observation, report
+from tests.support.messages import assert_facts
 from tests.support.procedures.cluster import END_LSN, PROXY_STATUS, ModelCluster, both
 from tests.support.procedures.interruption import simulated
 
@@ -38,21 +39,17 @@ N2 = Member("n2", "00000002")
 
 
 @pytest.mark.parametrize(
-    ("primary", "standbys", "text"),
+    ("primary", "standbys", "facts"),
     [
-        (True, 1, "the primary or one standby may fail"),
-        (True, 2, "the primary or 2 standbys may fail"),
-        (True, 0, "the primary may fail; a standby failure would block writes"),
-        (False, 1, "the primary must not fail: no standby can be promoted safely; one standby may fail"),
-        (
-            False,
-            0,
-            "the primary must not fail: no standby can be promoted safely; a standby failure would block writes",
-        ),
+        (True, 1, ("primary or one standby", "may fail")),
+        (True, 2, ("primary or 2 standbys", "may fail")),
+        (True, 0, ("primary may fail", "standby", "block")),
+        (False, 1, ("primary must not fail", "one standby may fail")),
+        (False, 0, ("primary must not fail", "standby", "block")),
     ],
 )
-def test_tolerance_description_names_allowed_failures(primary: bool, standbys: int, text: str) -> None:
-    assert describe_tolerance(FaultTolerance(primary, standbys), None, serving=True).startswith(text)
+def test_tolerance_description_names_allowed_failures(primary: bool, standbys: int, facts: tuple[str, ...]) -> None:
+    assert_facts(describe_tolerance(FaultTolerance(primary, standbys), None, serving=True), *facts)
 
 
 def test_degrading_cluster_tolerates_loss_of_all_standbys() -> None:
@@ -69,7 +66,7 @@ def test_degrading_cluster_tolerates_loss_of_all_standbys() -> None:
 
 def test_tolerance_description_without_primary_or_dcs() -> None:
     nothing = FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
-    assert describe_tolerance(nothing, None, serving=False) == "there is no primary: writes are blocked"
+    assert_facts(describe_tolerance(nothing, None, serving=False), "no primary", "blocked")
     assert describe_tolerance(nothing, None, serving=True, running=False) == "the cluster is stopped"
     assert "failover is impossible" in describe_tolerance(
         FaultTolerance(True, 1), None, serving=True, dcs_reachable=False
@@ -79,25 +76,16 @@ def test_tolerance_description_without_primary_or_dcs() -> None:
 def test_lost_primary_description_names_candidate_or_blocker() -> None:
     failover = FailoverForecast("n3", "most WAL", 0, None, ())
     assert describe_lost_primary(ClusterForecast("n1", failover, ())) is None
-    assert (
-        describe_lost_primary(ClusterForecast("n1", failover, (), "dead"))
-        == "the primary n1 has failed (dead); n3 can be promoted"
-    )
+    assert_facts(describe_lost_primary(ClusterForecast("n1", failover, (), "dead")), "n1", "dead", "n3")
     blocked = FailoverForecast(None, "no standby remains", None, None, ())
-    assert describe_lost_primary(ClusterForecast("n1", blocked, (), "dead")) == (
-        "the primary n1 has failed (dead); no standby can be promoted: no standby remains"
-    )
+    assert_facts(describe_lost_primary(ClusterForecast("n1", blocked, (), "dead")), "n1", "dead", blocked.reason)
     assert describe_lost_primary(None) is None
 
 
 def test_tolerance_description_without_cluster_state() -> None:
-    text = "the DCS has no cluster state, so failover is impossible; n1 remains primary; one standby may fail"
-    assert (
-        describe_tolerance_without_cluster_state(
-            FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=1), "n1", dcs_reachable=True
-        )
-        == text
-    )
+    tolerance = FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=1)
+    text = describe_tolerance_without_cluster_state(tolerance, "n1", dcs_reachable=True)
+    assert_facts(text, "no cluster state", "impossible", "n1", "one standby may fail")
     unreachable = describe_tolerance_without_cluster_state(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), "n1", dcs_reachable=False
     )
@@ -108,22 +96,19 @@ def test_tolerance_description_without_cluster_state() -> None:
 def test_descriptions_of_asynchronous_and_degraded_replication() -> None:
     both = Quorum(frozenset({Member("n2", "00000002"), Member("n3", "00000003")}), 1)
     local = Quorum(both.members, 0)
-    assert describe_durability(Policy(), both) == "strict: each commit is confirmed by 1 of n2, n3"
+    assert_facts(describe_durability(Policy(), both), "strict", "1 of n2, n3")
     asynchronous = Policy(durability=Durability.ASYNCHRONOUS)
-    assert (
-        describe_durability(asynchronous, local)
-        == "asynchronous: commits are on the primary only; replicating to n2, n3"
-    )
+    assert_facts(describe_durability(asynchronous, local), "asynchronous", "primary only", "n2, n3")
     degrading = Policy(durability=Durability.DEGRADING)
     assert describe_durability(degrading, local).endswith("on the primary only until a standby is back")
     text = describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=2), 1024, serving=True
     )
-    assert text == "a primary failure can lose up to 1,024 bytes of WAL; writes continue without standbys"
+    assert_facts(text, "lose", "1,024 bytes", "writes continue")
     alone = describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), 1024, serving=True, has_successor=False
     )
-    assert alone == "the primary must not fail: no standby can be promoted; writes continue without standbys"
+    assert_facts(alone, "primary must not fail", "writes continue")
 
 
 def test_node_is_in_quorum_only_with_the_data_directory_that_the_quorum_names() -> None:

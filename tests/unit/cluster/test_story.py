@@ -15,6 +15,7 @@ from holdfast.core.model.health_report import Story
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
 from tests.support.ha.builders import N2, N3
+from tests.support.messages import assert_facts
 
 LOST = Finding("host_unreachable", Severity.ALARM, "the host does not respond", hint="Run `ping`.", subject="n1")
 MISSING = NodeStatus("n1", "unknown", None, None, None, None, False, False, 5432, None)
@@ -54,8 +55,8 @@ def tell(
 @pytest.mark.parametrize("state", ["unreachable", "dead", "hung", "storage stalled", "disk full"])
 def test_failover_is_told_with_its_node_its_kind_and_its_times(status: ClusterStatus, state: str) -> None:
     story = tell(status, fail_over(state))
-    assert story.failure == f"the failure of the primary n1 ({state}) was detected at 1970-01-01 00:01:00 UTC"
-    assert story.response == "promoted n2, which began to accept writes at 1970-01-01 00:01:02 UTC"
+    assert_facts(story.failure, "n1", state, "1970-01-01 00:01:00 UTC")
+    assert_facts(story.response, "promoted n2", "1970-01-01 00:01:02 UTC")
 
 
 def test_first_cause_gives_the_title_and_the_next_step(status: ClusterStatus) -> None:

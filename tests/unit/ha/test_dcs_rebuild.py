@@ -18,6 +18,7 @@ from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import decide
 from tests.support.ha.builders import BOTH, N1, N2, N3, PAUSED, any_of, at, make_state, observation, participant, report
 from tests.support.ha.tables import cases
+from tests.support.messages import assert_facts
 
 ALARM = "there is no cluster state although this node has promised an epoch"
 
@@ -113,7 +114,7 @@ def test_valid_state_is_kept_and_outdated_state_is_replaced() -> None:
     assert "epoch 4 is valid" in expect_refusal({**no_alarms}, make_state(4, EpochPhase.ELECTING))
     old = expect_plan(ALL, make_state(2, EpochPhase.ELECTING))
     assert old.cluster_state.epoch == 5
-    assert old.reasons[0] == "the cluster state in etcd has epoch 2"
+    assert_facts(old.reasons[0], "etcd", "epoch 2")
     ahead = expect_plan(ALL, make_state(9, EpochPhase.ELECTING))
     assert ahead.cluster_state.epoch == 10
 

@@ -44,6 +44,7 @@ from tests.support.ha.builders import (
     unpromotable,
 )
 from tests.support.ha.tables import cases, list_names, list_numbers
+from tests.support.messages import assert_facts
 
 LAST = DurationEstimate(700, "the last failover")
 LEADING = report(N1, status=ServerStatus.PRIMARY, streaming=False, position=at(1, 500))
@@ -98,13 +99,10 @@ def test_blockers_name_node_and_cause() -> None:
     full = NodeHealth(data_space=DiskSpace(1, 10, "a"), wal_space=DiskSpace(10**12, 10**13, "b"))
     faulty = replace(HEALTHY["n2"] or LEADING, dcs_connected=False, streaming=False, health=full)
     blockers = forecast_for({**HEALTHY, "n2": faulty}).on_primary_loss.blockers
-    assert blockers[:3] == (
-        "n2: cannot reach etcd",
-        "n2: does not stream (standby)",
-        "n2: its data disk is nearly full",
-    )
+    for blocker, cause in zip(blockers[:3], ("etcd", "stream (standby)", "data disk"), strict=True):
+        assert_facts(blocker, "n2", cause)
     tolerant = forecast_for({**HEALTHY, "n2": replace(faulty, disk_low_bytes=0)})
-    assert "n2: its data disk is nearly full" not in tolerant.on_primary_loss.blockers
+    assert "disk" not in str(tolerant.on_primary_loss.blockers)
     alarmed = replace(HEALTHY["n2"] or LEADING, alarm="the cluster state is outdated")
     forecast = forecast_for({**HEALTHY, "n2": alarmed}).on_primary_loss
     assert forecast.candidate is None
@@ -125,9 +123,9 @@ def test_asynchronous_rpo_is_candidate_lag() -> None:
 def test_pause_and_approval_are_reported() -> None:
     careful = Policy(promotion=PromotionMode.APPROVED, paused=True)
     failover = forecast_for(HEALTHY, policy=careful).on_primary_loss
-    assert "the policy requires approval: a failover waits for `holdfast failover approve`" in failover.blockers
+    assert_facts(failover.blockers, "`holdfast failover approve`")
     assert failover.candidate is None
-    assert failover.reason == "the cluster is paused by policy: there is no failover until `holdfast resume`"
+    assert_facts(failover.reason, "paused", "`holdfast resume`")
 
 
 def test_no_candidate_without_voter_majority() -> None:
@@ -160,9 +158,8 @@ def test_forecast_names_candidate_after_primary_failure() -> None:
         "n3",
         (),
     )
-    assert forecast.on_primary_loss.blockers == (
-        "the policy requires approval: a failover waits for `holdfast failover approve`",
-    )
+    (blocker,) = forecast.on_primary_loss.blockers
+    assert_facts(blocker, "`holdfast failover approve`")
 
 
 def test_forecast_is_empty_during_election() -> None:

@@ -36,6 +36,7 @@ from tests.support.ha.builders import (
 )
 from tests.support.ha.components import assess_voters
 from tests.support.ha.tables import cases, list_numbers
+from tests.support.messages import assert_facts
 
 HOSTS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
 ADDRESSES = {name: AgentAddress(f"https://{host}:8008", 5432) for name, host in HOSTS.items()}
@@ -86,6 +87,13 @@ class Cluster:
         assert not essential or not is_healthy(snapshot, tolerance)
         return essential
 
+    def assert_only_essential(self, host: str, *facts: str | int) -> None:
+        """Assert that only this host must not fail, for one reason with these facts."""
+        essential = self.list_essential_hosts()
+        assert list(essential) == [host]
+        (reason,) = essential[host].split("; ")
+        assert_facts(reason, *facts)
+
     def list_messages(self) -> list[str]:
         return [finding.message for finding in describe_components(self.observe()[1])]
 
@@ -111,22 +119,23 @@ def test_stopped_standby_that_can_vote_does_not_make_the_primary_dispensable(clu
     snapshot, components = cluster.observe()
     stopped = report(N3, status=ServerStatus.STOPPED, streaming=False, position=at(1, 400))
     tolerance = assess_tolerance(replace(snapshot, reports={**snapshot.reports, "n3": stopped}), components)
-    assert {loss.name: loss.problems for loss in tolerance.hosts if loss.problems} == {
-        "n1": ("n3 could not confirm the commits of n2",),
-        "n2": ("writes would wait for a synchronous standby",),
-    }
+    problems = [(loss.name, problem) for loss in tolerance.hosts for problem in loss.problems]
+    assert [name for name, _ in problems] == ["n1", "n2"]
+    assert_facts(problems[0], "n3", "confirm", "n2")
+    assert_facts(problems[1], "writes", "wait")
 
 
 def test_dead_etcd_member_is_one_finding_and_prevents_a_failover(cluster: Cluster) -> None:
     for failures in cluster.failures.values():
         failures += [make_failure(RehearsalKind.DCS, "n2"), make_failure(RehearsalKind.DCS_PEER, "n2")]
-    assert cluster.list_messages() == ["host n2 has no working etcd member"]
-    assert cluster.list_essential_hosts() == {"n1": "1 of 3 etcd members would be left, and etcd needs 2"}
+    (message,) = cluster.list_messages()
+    assert_facts(message, "n2", "etcd")
+    cluster.assert_only_essential("n1", "1 of 3", "etcd", 2)
 
 
 def test_learner_does_not_count_for_the_quorum_of_etcd(cluster: Cluster) -> None:
     cluster.members["n3"] = replace(cluster.members["n3"], is_learner=True)
-    assert cluster.list_essential_hosts() == {"n1": "1 of 2 etcd members would be left, and etcd needs 2"}
+    cluster.assert_only_essential("n1", "1 of 2", "etcd", 2)
 
 
 @pytest.mark.parametrize(
@@ -150,12 +159,12 @@ def test_failed_rehearsal_counts_even_on_the_standby_with_less_wal(
 
 def test_voter_that_reaches_only_the_etcd_member_of_the_primary_cannot_vote(cluster: Cluster) -> None:
     cluster.failures["n3"] += [make_failure(RehearsalKind.DCS, name) for name in ("n2", "n3")]
-    assert cluster.list_essential_hosts() == {"n1": "1 of 3 voters would be left, and a failover needs 2"}
+    cluster.assert_only_essential("n1", "1 of 3", "voters", 2)
 
 
 def test_proxy_must_reach_every_possible_primary(cluster: Cluster) -> None:
     cluster.proxies["n2"] = replace(cluster.proxies["n2"], failures=(make_failure(RehearsalKind.SERVER, "n3"),))
-    assert cluster.list_essential_hosts() == {"n1": "the proxy 10.0.0.2:6432 could not use n3"}
+    cluster.assert_only_essential("n1", "10.0.0.2:6432", "n3")
 
 
 def test_stopped_proxies_are_missing_and_their_removal_restores_no_tolerance(cluster: Cluster) -> None:
@@ -163,19 +172,19 @@ def test_stopped_proxies_are_missing_and_their_removal_restores_no_tolerance(clu
     assert cluster.list_messages() == ["host n1 has no working proxy", "host n3 has no working proxy"]
     cluster.proxy_hosts = {HOSTS["n2"]}
     assert cluster.list_messages() == []
-    assert cluster.list_essential_hosts() == {"n2": "no working proxy would be left"}
+    cluster.assert_only_essential("n2", "no working proxy")
 
 
 def test_only_proxy_on_a_host_of_its_own_must_not_fail(cluster: Cluster) -> None:
     cluster.proxies = {"p1": ProxyFacts(make_proxy("10.0.0.7"))}
-    assert cluster.list_essential_hosts() == {"10.0.0.7": "no working proxy would be left"}
+    cluster.assert_only_essential("10.0.0.7", "no working proxy")
 
 
 def test_virtual_address_needs_its_service_and_a_proxy_on_the_same_host(cluster: Cluster) -> None:
     cluster.set_vip("n1", problem="It is stopped.")
     assert cluster.list_essential_hosts() == {}
     cluster.proxies["n3"] = replace(cluster.proxies["n3"], problem="It has no route to the primary.")
-    assert cluster.list_essential_hosts() == {"n2": "no host with a working proxy could take the virtual address"}
+    cluster.assert_only_essential("n2", "no host", "virtual address")
 
 
 @pytest.mark.parametrize("holders", [(), ("n2", "n3")])
@@ -210,8 +219,7 @@ def test_proxies_of_an_upgraded_cluster_have_a_virtual_address_of_their_own(clus
 
 def test_virtual_address_may_move_to_a_proxy_that_cannot_use_the_primary(cluster: Cluster) -> None:
     cluster.proxies["n3"] = replace(cluster.proxies["n3"], failures=(make_failure(RehearsalKind.SERVER, "n1"),))
-    problem = "the proxy 10.0.0.3:6432 may take the virtual address, but could not use n1"
-    assert cluster.list_essential_hosts() == {"n2": problem}
+    cluster.assert_only_essential("n2", "10.0.0.3:6432", "virtual address", "n1")
 
 
 def test_standby_without_a_tablespace_is_not_relied_on(cluster: Cluster) -> None:

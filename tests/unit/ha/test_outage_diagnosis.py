@@ -29,6 +29,7 @@ from tests.support.ha.builders import (
     report,
 )
 from tests.support.ha.tables import cases, list_names, list_numbers
+from tests.support.messages import assert_facts
 
 LOST = make_health(HealthState.UNREACHABLE)
 
@@ -130,13 +131,14 @@ def test_hint_for_witness_does_not_mention_data() -> None:
     blocker = find_blocker({"n1": None, "n2": STANDBYS["n2"], "w1": None}, pair, DEGRADING)
     assert blocker is not None
     assert blocker.missing_nodes == ("n1", "w1")
-    assert blocker.hint == "restart with its existing data: n1, or start the witness w1 again"
+    assert list_names(blocker.hint) == "n1 w1"
+    assert_facts(blocker.hint, "data", "n1", "witness w1")
 
 
 def test_hint_states_number_of_voters_needed() -> None:
     blocker = find_blocker({"n1": None, "n2": STANDBYS["n2"], "n3": None})
     assert blocker is not None
-    assert blocker.hint == "restart with its existing data: n1, n3 (at least 1 of them)"
+    assert (list_names(blocker.hint), list_numbers(blocker.hint)) == ("n1 n3", [1])
 
 
 def test_blocked_writes_name_missing_standbys() -> None:

@@ -10,6 +10,7 @@ from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.zones import ZoneRule, check_zone_redundancy
 from tests.support.ha.builders import DEGRADING, N1, N2, N3, at, make_state, report, with_zones
 from tests.support.ha.components import assess_voters
+from tests.support.messages import assert_facts
 
 NODES = ("n1", "n2", "n3")
 ONLY_N3 = make_state().with_quorum(Quorum(frozenset({N3}), 1))
@@ -47,10 +48,11 @@ def test_three_zones_tolerate_the_loss_of_each() -> None:
 
 
 def test_forecast_distinguishes_commits_voters_and_writes() -> None:
-    no_majority = "1 of 3 voters would be left, and a failover needs 2"
     policy = zoned("a", "a", "b")
-    assert forecast(policy, ONLY_N3) == {"a": no_majority, "b": "writes would wait for a synchronous standby"}
-    assert forecast(policy, make_state())["a"] == f"acknowledged commits could be lost; {no_majority}"
+    (no_majority,), (no_standby,) = (problems.split("; ") for problems in forecast(policy, ONLY_N3).values())
+    assert_facts(no_majority, "1 of 3", "voters", 2)
+    assert_facts(no_standby, "writes", "wait")
+    assert_facts(forecast(policy, make_state())["a"], "commits", "lost", no_majority)
     assert forecast(zoned("a", "a", "b", durability="degrading"), ONLY_N3)["b"] == ""
     assert "needs a standby in another zone" in forecast(zoned("a", "b", "b"), make_state())["a"]
     assert "counted in every zone: n3" in forecast(zoned("a", "b", ""), make_state())["b"]

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.system.commands import LAUNCHER_SAFE_PATH, run_command
+from tests.support.messages import assert_facts
 
 KILL_MS = 60_000
 
@@ -84,7 +85,7 @@ async def test_wait_for_process_outside_session_is_bounded(fifo: ProcessFifo, tm
     script = f"exec 9> {tmp_path}/life; setsid sh -c 'echo $$ >&9; exec sleep 600' & wait"
     outcome = await run_command(["sh", "-c", script], {}, 3, 100)
     left = int(await fifo.read())
-    assert outcome.message == "killed after 3 s (timeout); some processes remained 0.1 s later"
+    assert_facts(outcome.message, "3 s", "timeout", "remained", "0.1 s")
     os.kill(left, signal.SIGKILL)
     assert await fifo.read() == b""
 

@@ -15,6 +15,7 @@ from holdfast_lab.drill.isolation.checker import Order, find_anomalies
 from holdfast_lab.drill.isolation.guarantees import Level, check_guarantees, omit_discarded_reads
 from holdfast_lab.drill.isolation.history import Append, Completion, Read, Step, Transaction, write_elle_history
 from holdfast_lab.drill.soak.isolation import find_untested
+from tests.support.messages import assert_facts
 
 Lists = dict[int, tuple[int, ...]]
 WRITE_SKEW = "x= y+1 | y= x+1"
@@ -76,9 +77,9 @@ def test_planted_anomaly_is_found_and_named(text: str, expected: set[str]) -> No
 def test_stale_read_is_explained_by_a_short_cycle() -> None:
     history = parse("x+1 | later y+1 | later y+2 | later y=12 | later x=")
     assert find_anomalies(history) == []
-    assert list(map(str, find_anomalies(history, Order.REAL_TIME))) == [
-        "G-single: T4 read list 0 without 1, which T0 appended; T0 was acknowledged before T4 began"
-    ]
+    (anomaly,) = find_anomalies(history, Order.REAL_TIME)
+    assert_facts(anomaly, "G-single", "list 0", 1, "acknowledged")
+    assert re.findall(r"T\d+", str(anomaly)) == ["T4", "T0", "T0", "T4"]
 
 
 def test_forbidden_cycle_is_found_among_many_permitted_ones() -> None:

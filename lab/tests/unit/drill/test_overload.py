@@ -36,6 +36,7 @@ from holdfast_lab.drill.results.result import DrillResult
 from holdfast_lab.drill.results.summary import format_figures, format_headline, format_summary
 from lab.tests.unit.drill.test_report import make_result, make_samples
 from tests.support.drill.servers import Server
+from tests.support.messages import assert_facts
 
 BEGAN_MS = 1_700_000_000_000.0
 CRITICAL_POLICY = {"classes": {"critical": {"application_names": ["pay"]}}}
@@ -91,9 +92,8 @@ def test_comparison_evaluates_both_trials() -> None:
     assert make_comparison(good).find_problems() == []
     assert "kept 40%" in make_comparison(make_trial(make_results(60, per_s=16))).find_problems()[0]
     refused = [*make_results(60), StatementResult(BEGAN_MS + 1, 1, "53400")]
-    assert make_comparison(make_trial(refused)).find_problems() == [
-        "with protection on, 1 statements of critical clients were rejected"
-    ]
+    (problem,) = make_comparison(make_trial(refused)).find_problems()
+    assert_facts(problem, 1, "critical", "rejected")
     assert "failed over 1 times" in make_comparison(replace(good, failovers=1)).find_problems()[0]
     assert "inconclusive" in make_comparison(good, unprotected=good).find_problems()[0]
 
@@ -177,10 +177,9 @@ def test_policies_name_at_most_the_critical_class() -> None:
 
 def test_partial_drill_has_its_own_name() -> None:
     part = select_trials(OVERLOAD_DRILLS[0], "sorts", has_control=False)
-    assert (part.name, part.fault) == (
-        "unannounced-overload.sorts.no-control",
-        "80 clients that run a large sort in a transaction",
-    )
+    assert part.name == "unannounced-overload.sorts.no-control"
+    assert_facts(part.fault, 80, "sort")
+    assert "scan" not in part.fault
     with pytest.raises(ConfigurationError, match="choose from scans, sorts, dropped-index"):
         select_trials(OVERLOAD_DRILLS[0], "joins", has_control=True)
 

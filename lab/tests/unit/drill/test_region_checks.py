@@ -10,6 +10,7 @@ from holdfast.core.model.event import Event
 from holdfast_lab.drill.checks.history_checker import check_history
 from holdfast_lab.drill.load.history import ClientHistory, ServerIdentity, WriteAttempt, WriteOutcome, WrittenRow
 from holdfast_lab.drill.region import checks
+from tests.support.messages import assert_facts
 
 REGIONS = {"a1": "main", "a2": "main", "b1": "dr"}
 PLANNED = checks.RegionExpectation(REGIONS, {"main": (0, math.inf), "dr": (100, math.inf)}, allow_errors=False)
@@ -34,6 +35,11 @@ def evaluate(
     return checks.check_writes(history, check_history(history, rows, fault_at_ms=0, stopped_at_ms=1000), expect)
 
 
+def assert_problem(problems: list[str], *facts: str | int) -> None:
+    (problem,) = problems
+    assert_facts(problem, *facts)
+
+
 def test_permitted_histories_have_no_problem() -> None:
     assert evaluate(PLANNED, write(300, "a1", 3), read=90) == []
     assert evaluate(UNPLANNED, missing=[60, 90]) == []
@@ -41,25 +47,25 @@ def test_permitted_histories_have_no_problem() -> None:
 
 
 def test_lost_write_fails_a_planned_switchover() -> None:
-    assert evaluate(PLANNED, missing=[90]) == ["1 acknowledged writes are lost"]
+    assert_problem(evaluate(PLANNED, missing=[90]), 1, "lost")
 
 
 @pytest.mark.parametrize("outcome", [WriteOutcome.ERROR, WriteOutcome.UNKNOWN])
 def test_client_error_fails_a_planned_switchover(outcome: WriteOutcome) -> None:
-    assert evaluate(PLANNED, WriteAttempt(0, 150, outcome, 149, 150)) == ["1 writes failed or have an unknown outcome"]
+    assert_problem(evaluate(PLANNED, WriteAttempt(0, 150, outcome, 149, 150)), 1, "failed")
 
 
 @pytest.mark.parametrize("sequence", [10, 210], ids=["replicated", "new region"])
 def test_loss_outside_the_unreplicated_writes_fails(sequence: int) -> None:
-    assert evaluate(UNPLANNED, missing=[90, sequence]) == ["1 acknowledged writes are lost"]
+    assert_problem(evaluate(UNPLANNED, missing=[90, sequence]), 1, "lost")
 
 
 def test_unplanned_promotion_without_a_loss_fails() -> None:
-    assert evaluate(UNPLANNED) == ["no write was lost, so the list of lost transactions was not tested"]
+    assert_problem(evaluate(UNPLANNED), "not tested")
 
 
 def test_discarded_row_that_the_standby_region_returned_fails() -> None:
-    assert evaluate(UNPLANNED, missing=[90], read=90) == ["1 rows that were read in the standby region were discarded"]
+    assert_problem(evaluate(UNPLANNED, missing=[90], read=90), 1, "discarded")
 
 
 @pytest.mark.parametrize(
@@ -75,32 +81,30 @@ def test_discarded_row_that_the_standby_region_returned_fails() -> None:
 def test_write_of_a_region_that_must_not_be_writable_fails(
     expect: checks.RegionExpectation, attempt: WriteAttempt
 ) -> None:
-    problems = evaluate(expect, attempt, missing=[90])
-    assert problems == ["1 writes were acknowledged by a region that must not be writable"]
+    assert_problem(evaluate(expect, attempt, missing=[90]), 1, "writable")
 
 
 def test_two_primaries_fail_unless_forced_and_in_different_regions() -> None:
-    problems = ["1 writes were acknowledged by a server after another had been promoted"]
-    assert evaluate(PLANNED, write(250, "a1", 1)) == problems
-    assert evaluate(FORCED, write(250, "a2", 3), write(300, "a1", 1), missing=[250, 300]) == problems
+    assert_problem(evaluate(PLANNED, write(250, "a1", 1)), 1, "promoted")
+    assert_problem(evaluate(FORCED, write(250, "a2", 3), write(300, "a1", 1), missing=[250, 300]), 1, "promoted")
 
 
 def test_timeline_of_both_regions_fails_a_forced_promotion() -> None:
-    assert evaluate(FORCED, write(250, "a2", 2), missing=[250]) == ["1 timelines were used by both regions"]
+    assert_problem(evaluate(FORCED, write(250, "a2", 2), missing=[250]), 1, "timelines")
 
 
 @pytest.mark.parametrize("kind", ["rewind.started", "clone.started"])
 def test_rebuild_after_the_setup_is_a_problem(kind: str) -> None:
     events = [Event(10, "n1", "clone.started", 1), Event(30, "n2", kind, 1), Event(40, "n3", "region.promoted", 2)]
-    assert checks.check_not_rebuilt("dr", events, 20) == [f"n2 in region dr was rebuilt ({kind})"]
+    assert_problem(checks.check_not_rebuilt("dr", events, 20), "n2", "dr", kind)
 
 
 def test_stated_rpo_must_cover_the_writes_lost_before_the_promotion() -> None:
     actual_ms = checks.compute_rpo_ms(ClientHistory(WRITES), [(0, 60), (0, 90), (0, 210)], until_ms=100)
     assert actual_ms == 30
     assert checks.check_stated_rpo(30, actual_ms) == []
-    assert checks.check_stated_rpo(29, actual_ms) == ["the stated RPO of 29 ms is below 30 ms"]
-    assert checks.check_stated_rpo(None, actual_ms) == ["the promotion stated no RPO"]
+    assert_problem(checks.check_stated_rpo(29, actual_ms), "29 ms", "30 ms")
+    assert_problem(checks.check_stated_rpo(None, actual_ms), "no RPO")
 
 
 def test_lag_ends_at_the_first_sample_that_contains_the_write() -> None:

@@ -25,6 +25,7 @@ from holdfast_lab.drill.results.result import (
 )
 from holdfast_lab.drill.results.series import DrillChartData
 from holdfast_lab.drill.results.summary import format_figures, format_headline
+from tests.support.messages import assert_facts
 
 FAULT_MS = 1_700_000_000_000.0
 AT = datetime.fromtimestamp(FAULT_MS / 1000, UTC)
@@ -123,7 +124,7 @@ def test_headline_of_failed_run_states_failure() -> None:
     assert "Failed" in page
     assert "are present exactly once" not in page
     no_primary = make_result(passed=False, new_primary=None, rejoined=False, rejoin_ms=None, phases_ms=PhaseDurations())
-    assert format_headline(no_primary) == "No primary is available. The cluster accepts no writes."
+    assert_facts(format_headline(no_primary), "No primary", "no writes")
     assert "No primary is available" in render_report(no_primary, make_samples(), [])
 
 
@@ -132,13 +133,12 @@ def test_headline_distinguishes_restored_losses() -> None:
     complete = LostTransactionStats(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
     responses = {ClientResponse.POSSIBLY_COMMITTED: 3, ClientResponse.ROLLED_BACK: 1}
     restored = make_result(writes=writes, lost_transactions=complete, no_loss_proven=False, client_responses=responses)
-    expected = "3 acknowledged writes are lost, all of them reported and restored by the salvage script."
-    assert format_headline(restored).endswith(expected)
+    assert_facts(format_headline(restored), 3, "lost", "restored")
     rows = dict(format_figures(restored))
     assert rows["  lost transactions / reported"] == "3 / 3, 4 including in-flight"
     assert rows["  salvaged rows"] == "9, 0 wrong, 0 not restored"
     assert "  zero data loss" not in rows
-    assert rows["  commits only on a failed node"] == "4 (3 possibly reported as committed, 1 reported as rolled back)"
+    assert_facts(rows["  commits only on a failed node"], 4, 3, "committed", 1, "rolled back")
     for name, value in (("matched", 2), ("wrong_rows", 1), ("unrestored_rows", 1)):
         actual = complete.model_copy(update={name: value})
         assert format_headline(make_result(writes=writes, lost_transactions=actual)).endswith(

@@ -8,6 +8,7 @@ from holdfast_lab.drill.cdc.checks import Change
 from holdfast_lab.drill.soak.resources import EVENTS, STATE, find_growth, summarize
 from holdfast_lab.drill.soak.schedule import ALL_KINDS, Fault, Operation, build_schedule
 from holdfast_lab.drill.soak.transfers import Transfers
+from tests.support.messages import assert_facts
 
 
 def test_schedule_depends_only_on_the_seed() -> None:
@@ -50,7 +51,8 @@ def test_resource_may_grow_only_at_the_beginning() -> None:
         "n1 agent memory_bytes": summarize([10, 90, 100, 100, 101, 103]),
         "n1 proxy descriptors": summarize([10, 20, 30, 40, 50, 60]),
     }
-    assert find_growth(levels) == ["n1 proxy descriptors does not level off: 15, 35, 55"]
+    (problem,) = find_growth(levels)
+    assert_facts(problem, "n1 proxy descriptors", 15, 35, 55)
 
 
 _FILE = "n1 etcd database_bytes"

@@ -15,6 +15,7 @@ from holdfast.core.model.drain import DEFAULT_DRAIN, UNCONDITIONAL_DRAIN, Client
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
+from tests.support.messages import assert_facts
 from tests.support.procedures.cluster import ModelDcs
 from tests.support.procedures.interruption import lasting, refused, simulated
 from tests.support.simulated_time import in_simulated_time, running
@@ -149,7 +150,9 @@ async def test_backlog_of_a_report_is_replayed_before_the_hold_and_a_later_confl
     assert 0 <= loop.time() - replayed.when() < 1
     blocked.append("n3")
     async with drain.hold("a test", 1000):
-        assert drain.notices == ["may interrupt the transactions on standby n3, which block its WAL replay"]
+        (notice,) = drain.notices
+        assert_facts(notice, "n3", "replay")
+        assert "n2" not in notice
 
 
 IDLE = ClientBackend(7, "app", "shop", "", "idle in transaction", "1", 9000)

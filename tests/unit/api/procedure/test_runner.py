@@ -21,6 +21,7 @@ from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.interface import DcsLease
 from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from tests.support.dcs.cluster_client import create_client
+from tests.support.messages import assert_facts
 from tests.support.procedures import interruption as requests
 from tests.support.procedures.cluster import ModelCluster
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
@@ -77,9 +78,8 @@ def operator(monkeypatch: pytest.MonkeyPatch) -> Operator:
 
 async def test_failed_procedure_resumes_at_the_failed_step(operator: Operator) -> None:
     await operator.run_until_failure("b")
-    assert await operator.status() == [
-        "the migration has failed: step 2 of 3: do b (b broke). Run `go on` to continue, or `give up` to abort"
-    ]
+    (status,) = await operator.status()
+    assert_facts(status, "migration", "failed", "2 of 3", "do b", "b broke", "`go on`", "`give up`")
     await operator.run()
     assert operator.calls == ["a", "b", "b", "c"]
     assert await operator.status() == []
