@@ -8,6 +8,7 @@ import ast
 import asyncio
 import contextlib
 import os
+import re
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -250,25 +251,21 @@ async def test_incomplete_clone_does_not_confirm_commits_under_old_name(lab: Lab
             await commit
 
     # The rule: a new data directory is a new member. Neither pg_basebackup nor the clone uses the old name.
-    names: set[str] = set()
-    # PostgreSQL 18 lists a connection, without a name, before it has read the client's start-up options.
-    named = "SELECT application_name FROM pg_stat_replication WHERE application_name <> ''"
+    await lab.execute("a", "ALTER SYSTEM SET log_connections = on")
+    await lab.execute("a", "SELECT pg_reload_conf()")
+    await lab.until_rows("a", "SELECT 1 WHERE current_setting('log_connections') = 'on'")
     await lab.until_rows("a", "SELECT 1 FROM pg_stat_replication", present=False)
     async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("a", WAITING)
         renewed = Member("b", new_incarnation())
-        async with await lab.connect("a") as observer:  # the copy can take less time than a login
-            copying = asyncio.ensure_future(standby.clone(lab.upstream("a"), renewed, lambda step, fraction: None))
-            while not copying.done():
-                cursor = await observer.execute(named.encode())
-                names |= {name for (name,) in await cursor.fetchall()}
-        await copying
+        await standby.clone(lab.upstream("a"), renewed, lambda step, fraction: None)
         await lab.join(standby, "a", renewed)
         target = await primary.read_flush_lsn()
         view = await lab.until(primary, lambda v: any(r.flush_lsn and r.flush_lsn >= target for r in v.replicas))
         assert [(r.member, r.is_sync_candidate) for r in view.replicas] == [(renewed, False)]
         assert not commit.done()
-    assert names == {"holdfast_clone"}
+    names = re.findall(r"replication connection authorized: .*application_name=(\S+)", lab.server_log("a"))
+    assert set(names) - {renewed.application_name} == {"holdfast_clone"}
 
 
 async def test_slot_prevents_counting_standby_twice(lab: Lab) -> None:
