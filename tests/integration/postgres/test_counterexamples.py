@@ -41,6 +41,7 @@ COUNTEREXAMPLE_TESTS = {
     ),
     "restart with placeholder histories": (
         "integration/postgres/test_counterexamples.py::test_placeholder_histories_break_standby_start_unless_removed",
+        "integration/postgres/test_failover.py::test_standby_restarts_after_abandoned_promotion",
         "integration/postgres/test_failover.py::test_wal_of_later_timeline_survives_restart",
     ),
     "paused replay": (

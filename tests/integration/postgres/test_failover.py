@@ -13,6 +13,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import is_on_history
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.config import BARRIER
+from holdfast.postgres.wal.timelines import is_placeholder, list_timelines, write_placeholders
 from tests.support.postgres.lab import DEADLINE_S, Lab, accepts_connections, new_incarnation
 
 pytestmark = pytest.mark.live
@@ -72,6 +73,20 @@ async def test_slow_promotion_is_reported_until_recovery_ends(lab: Lab) -> None:
         (lab.data_dir("b") / "resume").touch()
     view = await lab.until(candidate, lambda v: v.status is ServerStatus.PRIMARY)
     assert not view.is_promoting
+
+
+async def test_standby_restarts_after_abandoned_promotion(lab: Lab) -> None:
+    primary = await lab.primary()
+    standby, member = await lab.standby("b")
+    await standby.stop_streaming()
+    wal_dir = lab.data_dir("b") / "pg_wal"
+    write_placeholders(wal_dir, 5, None, archived=False)
+    assert is_placeholder(wal_dir, 4)
+    await standby.stop("immediate", 5000)
+    await lab.join(standby, "a", member)
+    assert list_timelines(wal_dir) == []
+    await lab.execute("a", "CREATE TABLE t (i int)")
+    await lab.until_equal(primary, standby)
 
 
 async def test_wal_of_later_timeline_survives_restart(lab: Lab) -> None:

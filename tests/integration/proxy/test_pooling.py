@@ -291,6 +291,19 @@ async def test_unshareable_state_pins_connection(pooled: Pooled, pinning: str) -
     assert pooled.pools()[0]["idle"] == 2
 
 
+async def test_canceled_switchover_keeps_pinned_session_state(pooled: Pooled) -> None:
+    await pooled.start(2)
+    owner = await pooled.connect()
+    await owner.execute("create temp table mine as select 7 as kept")
+    cluster_state = pooled.cluster.state
+    assert cluster_state is not None
+    await pooled.cluster.write(cluster_state.with_switchover_target("n2"))
+    waiting = asyncio.create_task(fetch(owner, "select kept from mine"))
+    await until(lambda: pooled.held() == 1)
+    await pooled.cluster.write(cluster_state.with_switchover_target("n2").with_switchover_target(None))
+    assert await waiting == 7
+
+
 async def test_pool_smaller_than_concurrency_limit_starves_no_client(pooled: Pooled) -> None:
     await pooled.start(2)
     await pooled.cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"max_concurrent_statements": "3"}).to_json())
