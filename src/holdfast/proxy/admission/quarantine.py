@@ -301,6 +301,8 @@ class Quarantine(OptionalFeature):
         return self._entries.get(entry.query.id) is entry
 
     def _admit_waiters(self, entry: _QuarantineEntry) -> None:
+        if not self._is_current(entry):
+            return  # its queue now belongs to the probation after a later crash
         while entry.queue and (entry.probation.has_capacity or entry.query.state is QuarantineState.REFUSED):
             permit = entry.queue.popleft()
             if permit.future is None or permit.future.done():

@@ -338,3 +338,14 @@ async def test_old_crash_report_does_not_apply_to_a_later_loss(is_resync: bool, 
         QuarantineRecords(dcs, KEYS, Timeouts()).apply_dcs_change(change, port.quarantine)
     port.lose(8 if is_lost_first else 7)
     assert port.quarantine.is_enabled == (is_lost_first or not is_resync)
+
+
+@in_simulated_time
+async def test_execution_from_before_another_crash_admits_nothing_beyond_the_new_limit() -> None:
+    port, earlier = Port(QUERY), QuarantinePermit()
+    port.request(earlier)
+    port.quarantine.put_query(replace(QUERY, crashes=("c0", "the first crash of another login")))
+    assert port.request() is None
+    waiter = port.request()
+    port.quarantine.release(earlier)
+    assert (waiter.done(), port.counts) == (False, (1, 1, 1, 0))
