@@ -39,7 +39,7 @@ def _adds_data(statement: Statement) -> bool:
             return bool(statement.name(1)) and "to" not in words  # the TO after a long query may be cut off
         case "vacuum":
             return "full" in words
-        case "explain" if "analyze" not in words:
+        case "explain" if not statement.has_word("analyze", "analyse"):
             return False
         case "select" | "with" | "explain":
             # Unlike UPDATE, the locking clauses FOR UPDATE and FOR NO KEY UPDATE have no SET.

@@ -215,6 +215,7 @@ def test_policy_turns_off_single_incidents() -> None:
         *(
             "delete from t; insert into t values (1)",
             "explain analyze insert into t values (1)",
+            "explain (analyse) insert into t values (1)",
             "create index on t (a)",
         ),
     ],
