@@ -2,9 +2,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.core.sql.lexer import TransactionControl, classify_control
+from holdfast.core.sql.lexer import TransactionControl, classify_control, remove_literals
 from holdfast.core.sql.script import split_statements
 from holdfast.core.sql.session_effects import EffectKind, PinReason, SessionEffect, find_effects
+
+UNKNOWN_SETTING = SessionEffect(EffectKind.PIN, pin=PinReason.SETTING)
 
 
 @pytest.mark.parametrize(
@@ -136,8 +138,73 @@ def test_classifies_transaction_control(sql: str, control: TransactionControl) -
         ("select set_config('a.b', $9, false)", [SessionEffect(EffectKind.PIN, pin=PinReason.SETTING)]),
         ("select set_config('a.b', 'x')", [SessionEffect(EffectKind.PIN, pin=PinReason.SETTING)]),
         ("select set_config from t", []),
+        ("select set_config(f(a, b), c[1], true)", []),
+        ("select set_config('a.b', 'x', true and c)", [UNKNOWN_SETTING]),
+        ("select set_config(c, 'x', false)", [UNKNOWN_SETTING]),
+        ("select set_config('a.b', $0, false), set_config('a.b', $3, false)", [UNKNOWN_SETTING] * 2),
+        (r"select set_config('a.b', 'x\y', false)", [UNKNOWN_SETTING]),
+        (
+            "select set_config('Sort_Mem'::text, $1, false), f(1, 2)",
+            [SessionEffect(EffectKind.SET, "work_mem", "select pg_catalog.set_config(E'Sort_Mem', E'v1', false)")],
+        ),
+        ("set seed = 0", [SessionEffect(EffectKind.PIN, pin=PinReason.UNNAMED_SETTING)]),
+        ("set session.a . b to default", [SessionEffect(EffectKind.RESET, "session.a.b")]),
+        ("set x from current", [SessionEffect(EffectKind.SET, "x", "set x from current"), UNKNOWN_SETTING]),
+        (r"set x = 'a\b'", [SessionEffect(EffectKind.SET, "x", r"set x = 'a\b'"), UNKNOWN_SETTING]),
+        (
+            "set session session authorization default",
+            [SessionEffect(EffectKind.SET, "session authorization", "set session session authorization default")],
+        ),
+        (
+            "reset session authorization",
+            [SessionEffect(EffectKind.RESET, "session authorization"), SessionEffect(EffectKind.RESET, "role")],
+        ),
+        ("discard temp", [SessionEffect(EffectKind.UNPIN, pin=PinReason.TEMPORARY)]),
+        ("discard plans", []),
+        ("create temp table t on commit drop as select 1", []),
+        ("prepare transaction 'x'", []),
     ],
 )
 def test_finds_session_effects(sql: str, effects: list[SessionEffect]) -> None:
     (statement,) = split_statements(sql.encode())
     assert find_effects(statement, (b"v1", b"v'2")) == effects
+
+
+@pytest.mark.parametrize(
+    ("modes", "settings"),
+    [
+        ("read only, not deferrable", ["read_only = 'on'", "deferrable = 'off'"]),
+        ("isolation level repeatable read deferrable", ["isolation = 'repeatable read'", "deferrable = 'on'"]),
+    ],
+)
+def test_session_characteristics_are_settings(modes: str, settings: list[str]) -> None:
+    (statement,) = split_statements(f"set session characteristics as transaction {modes}".encode())
+    assert [effect.sql for effect in find_effects(statement)] == [f"SET default_transaction_{s}" for s in settings]
+
+
+@pytest.mark.parametrize(
+    ("constant", "value"),
+    [
+        (r"E'\x41\101\501\377\t\q'", b"AAA\xff\tq"),
+        (r"E'\u00e9\U0010FFFF\UFFFFFFFF'", "é\U0010ffff\U0010ffff".encode()),
+        (r"U&'\0041\+000042\\'", b"AB\\"),
+        (r"'\0041'", rb"\0041"),
+        ("'a''b'\n'c'", b"a'bc"),
+        ("$q$a''$$$q$", b"a''$$"),
+        ('"a""b"', b'a"b'),
+    ],
+)
+def test_value_of_a_constant(constant: str, value: bytes) -> None:
+    (statement,) = split_statements(f"select {constant}".encode())
+    assert [token.text.encode("latin-1") for token in statement.tokens] == [b"select", value]
+
+
+@pytest.mark.parametrize(
+    ("sql", "text"),
+    [
+        ("SELECT 'secret', 1.5 /* secret */\n FROM \"Té\"", 'SELECT ?, ? FROM "Té"'),
+        (r"select a, 'x\', secret, 'y\', secret", "select a, ?"),
+    ],
+)
+def test_literals_and_comments_are_removed(sql: str, text: str) -> None:
+    assert remove_literals(sql) == text

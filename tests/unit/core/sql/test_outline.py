@@ -90,3 +90,24 @@ def test_any_other_text_is_unknown_code(end: bytes) -> None:
 
 def test_unknown_code_that_names_synchronous_commit_counts_as_lowering_it() -> None:
     assert scan_settings(outline(INSERT + b"; set local SYNCHRONOUS_COMMIT = off", 7)) & SKIPS_WAIT
+
+
+@pytest.mark.parametrize(
+    "constant",
+    [
+        *(b"E'abc" + b"\\" * count + (b"' x'" if count % 2 else b"'") for count in range(5)),
+        *(b"'abc''d x'", b"$tag$ x $ta x $tag$", b"'abc'\n' x'"),
+    ],
+)
+def test_constant_may_be_divided_anywhere(constant: bytes) -> None:
+    sql = b"select 1, " + constant + b", f()"
+    for position in range(len(sql)):
+        builder = Outline()
+        builder.add(sql[:position])
+        builder.add(sql[position:])
+        result = builder.finish()
+        assert (analyze(result).is_known, list_names(result)) == (True, {"select", "f"}), position
+
+
+def test_text_in_utf8_is_known() -> None:
+    assert analyze(outline("insert into größe values ('é')".encode())).is_known

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.core.sql.readonly import is_read_only
+from holdfast.core.sql.readonly import is_read_only, may_call_writing_function
 
 READS = """
 select 1
@@ -127,3 +127,17 @@ def test_function_named_like_keyword_is_not_read_only(word: str) -> None:
 @pytest.mark.parametrize("sql", ["select 1 -- a\r + pg_is_in_recovery()::int", "select 1 --\r; delete from t"])
 def test_line_comment_ends_at_carriage_return(sql: str) -> None:
     assert not is_read_only(sql.encode())
+
+
+@pytest.mark.parametrize(
+    ("sql", "may_write"),
+    [
+        (b"select 1", False),
+        (b"select count(*), pg_catalog.lower('f()')", False),
+        (b"select f ()", True),
+        (b"select other.count(*)", True),
+        (b'select count(u&"a")', True),
+    ],
+)
+def test_only_an_unknown_function_may_write(sql: bytes, may_write: bool) -> None:
+    assert may_call_writing_function(sql) == may_write

@@ -2,9 +2,11 @@
 
 import time
 
+import pytest
+
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.lexer import LONG_SQL_BYTES, TransactionControl
-from holdfast.core.sql.script import classify_controls, extract_code
+from holdfast.core.sql.script import QUOTE_DEPTH_MAX, analyze, classify_controls, extract_code, strip_comments
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
@@ -51,3 +53,15 @@ def test_long_text_is_scanned_quickly() -> None:
     assert classify_controls(rows + b"; commit") == [*classify_controls(rows), TransactionControl.COMMIT]
     assert not state.pins
     assert time.process_time() - began_s < 10
+
+
+@pytest.mark.parametrize("depth", [0, 1, QUOTE_DEPTH_MAX, QUOTE_DEPTH_MAX + 1])
+def test_comments_are_stripped_from_nested_code_up_to_a_limit(depth: int) -> None:
+    body = b"a/* c */b '-- d'"
+    for number in range(depth):
+        body = b"e $q%d$%b$q%d$ f" % (number, body, number)
+    assert strip_comments(body) == (body if depth > QUOTE_DEPTH_MAX else body.replace(b"/* c */", b" "))
+
+
+def test_only_a_single_statement_has_a_command() -> None:
+    assert [analyze(sql).command for sql in (b"FETCH all c", b"fetch c; fetch c", b"")] == [b"fetch", b"", b""]
