@@ -169,7 +169,7 @@ async def test_new_policy_withdraws_a_workers_part_of_a_quota() -> None:
     tenant.share = tenant.tokens = 3
     for _ in range(2):
         port.apply_policy(classes={"normal": {"max_statements_per_s": 5}})
-    assert (tenant.share, tenant.tokens, port.admission.version) == (0, 0, 2)
+    assert (tenant.share, tenant.tokens, tenant.in_flight, port.admission.version) == (0, 0, 0, 2)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, DEFAULT_CLASS, TrafficClass, classify_session
-from holdfast.proxy.admission.limiter import DURATIONS_MAX, LONG_RUNNING_MS, ClassQueue, ConcurrencyLimiter, Permit
+from holdfast.proxy.admission.limiter import (
+    DURATIONS_MAX,
+    LONG_RUNNING_MS,
+    ClassQueue,
+    ConcurrencyLimiter,
+    DatabaseStats,
+    Permit,
+)
 from holdfast.proxy.admission.rejection import RETRY_MAX_MS, RETRY_MIN_MS
 
 UNCAPPED = {name: c.model_copy(update={"max_concurrency_percent": 100}) for name, c in BUILT_IN_CLASSES.items()}
@@ -302,6 +309,51 @@ def test_throttled_class_runs_few_recent_transactions(limit: int | None) -> None
     assert list(limiter.admit_waiting(50)) == [first]
     assert list(limiter.admit_waiting(299)) == []
     assert list(limiter.admit_waiting(300)) == [second]  # the first is idle or blocked
+
+
+def test_transactions_are_counted_for_their_database_and_class() -> None:
+    limiter, permit, stats = make_limiter(None), Permit(), DatabaseStats()
+    permit.stats = stats
+    permit.excluded_until_ms = 2300
+    for began_ms in (1000, 2000, 3000):
+        assert limiter.try_admit_fast(permit, 0)
+        assert permit.restart_timer(began_ms)
+        for idle_ms in (10, 100):
+            permit.mark_idle(began_ms + idle_ms, 2)
+            permit.mark_active(began_ms + idle_ms + 20)
+        limiter.complete(permit, began_ms + 300)
+    counters = {name: value for name in stats.__slots__ if (value := getattr(stats, name))}
+    assert counters == {"transactions": 3, "inner_statements": 12, "transaction_ms": 900, "idle_in_transaction_ms": 120}
+    queue = limiter.queues[DEFAULT_CLASS]
+    assert (queue.completed, queue.completed_ms, limiter.last_completed_ms) == (2, 500, 3300)
+    assert not permit.restart_timer(4000)
+
+
+@pytest.mark.parametrize(("limit", "slots"), [(10, 3), (11, 4), (1000, 300)])
+@pytest.mark.parametrize("method", ["try_admit", "try_admit_fast"])
+def test_class_gets_its_percentage_of_the_limit_rounded_up(limit: int, slots: int, method: str) -> None:
+    limiter = make_limiter(limit, BUILT_IN_CLASSES)
+    for name, expected in (("background", slots), (DEFAULT_CLASS, limit - slots)):
+        assert not limiter.is_full
+        assert sum(getattr(limiter, method)(Permit(name), 0) for _ in range(limit + 1)) == expected
+    assert limiter.is_full
+
+
+@pytest.mark.parametrize(
+    ("quota", "queued_total", "retry_ms"),
+    [({}, 2, 400), ({"max_statements_per_s": 9}, 2, 400), ({"max_statements_per_s": 0.5}, 0, 6000)],
+)
+def test_wait_is_attributed_to_the_quota_or_else_to_the_limit(
+    quota: dict[str, float], queued_total: int, retry_ms: int
+) -> None:
+    limiter = make_limiter(1, {DEFAULT_CLASS: TrafficClass.model_validate({"max_queue_length": 2, **quota})})
+    admit(limiter)
+    for _ in range(2):
+        enqueue(limiter)
+    rejection = limiter.enqueue(Permit(), 0, 0.5)
+    assert rejection is not None
+    assert (limiter.queued_total, rejection.retry_ms) == (queued_total, retry_ms)
+    assert (rejection.exceeded_quota is None) == bool(queued_total)
 
 
 Operation = tuple[str, str, int]

@@ -2,6 +2,7 @@
 
 from itertools import permutations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -107,3 +108,16 @@ def test_probation_limit_holds_and_at_most_doubles(actions: list[str], target: i
         assert 0 <= probation.in_flight <= probation.limit
         assert probation.limit in (before, 2 * before)
         assert passed == (probation.limit > max(MIN_CONCURRENCY, target))
+
+
+@pytest.mark.parametrize(
+    ("durations_ms", "limit"), [([10, 60, 60], 4), ([10, 60, 61, 60], 2), ([10, 60, 61, 60, 60], 4)]
+)
+def test_step_needs_consecutive_executions_within_four_times_the_solo_duration(
+    durations_ms: list[int], limit: int
+) -> None:
+    probation = Probation(20, 0)
+    for number, duration_ms in enumerate(durations_ms, 1):
+        probation.admit()
+        probation.complete(duration_ms, number * STEP_MIN_MS)
+    assert (probation.limit, probation.in_flight) == (limit, 0)

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS, QuotaScope, TrafficClass
 from holdfast.proxy.admission.limiter import TENANT_SWEEP_THRESHOLD, ConcurrencyLimiter, Permit
-from holdfast.proxy.admission.quota import Quota
+from holdfast.proxy.admission.quota import Quota, Tenant
 
 
 def make_limiter(limit: int | None = None, **quota: object) -> ConcurrencyLimiter:
@@ -223,3 +223,11 @@ def test_quota_invariants_hold_for_random_operations(
         for permit in admitted:
             waiting.remove(permit)
             in_flight.append(permit)
+
+
+@pytest.mark.parametrize(
+    ("per_s", "in_flight", "now_ms", "is_idle"),
+    [(None, 0, 0, True), (None, 1, 0, False), (4, 0, 1499, False), (4, 0, 1500, True)],
+)
+def test_tenant_is_idle_when_its_bucket_is_full(per_s: int | None, in_flight: int, now_ms: int, is_idle: bool) -> None:
+    assert Tenant[Permit]("a", 0, 500, in_flight).is_idle(Quota(QuotaScope.USER, 9, per_s), now_ms) == is_idle

@@ -196,6 +196,7 @@ def test_ramp_ends_while_class_is_throttled() -> None:
 def test_baseline_ignores_short_bursts() -> None:
     assert compute_baseline([]) == 0
     assert compute_baseline([5]) == 5
+    assert compute_baseline(range(1, 61)) == 54
     assert compute_baseline([10] * 56 + [500, 1000, 2000, 4000]) == 10
 
 
@@ -305,3 +306,21 @@ def test_slow_step_is_kept_only_if_it_raised_throughput(completed_per_s: float, 
     ramp = evaluate_ramp(make_ramp(), STEP_MIN_MS, replace(GOOD, completed_per_s=100)).ramp
     assert ramp is not None
     assert evaluate_ramp(ramp, 2 * STEP_MIN_MS, replace(BAD, completed_per_s=completed_per_s)).rule == rule
+
+
+@pytest.mark.parametrize(("start_percent", "step_max_ms"), [(10, 15_000), (25, 30_000), (49, 30_000), (50, 60_000)])
+def test_steps_below_the_baseline_share_the_window(start_percent: int, step_max_ms: int) -> None:
+    assert make_ramp(start_percent=start_percent).step_max_ms == step_max_ms
+
+
+@pytest.mark.parametrize(("start_percent", "queued", "has_ended"), [(50, 0, True), (50, 1, False), (49, 0, False)])
+def test_ramp_ends_at_the_baseline_if_nothing_waited(start_percent: int, queued: int, has_ended: bool) -> None:
+    decision = evaluate_ramp(make_ramp(start_percent=start_percent), STEP_MIN_MS, replace(GOOD, queued=queued))
+    assert (decision.ramp is None) == has_ended
+
+
+@pytest.mark.parametrize(
+    ("latency_ms", "rule"), [(14, "ramp.early"), (14.1, "ramp.stay"), (28, "ramp.stay"), (28.1, "ramp.step-back")]
+)
+def test_latency_is_compared_with_twice_and_four_times_the_baseline(latency_ms: float, rule: str) -> None:
+    assert evaluate_ramp(replace(make_ramp(), step=1), STEP_MIN_MS, RampStepHealth(latency_ms, 2, 1)).rule == rule

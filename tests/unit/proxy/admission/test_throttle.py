@@ -340,6 +340,44 @@ async def test_free_session_gets_a_debt_after_two_samples_or_a_certain_one(
 
 
 @in_simulated_time
+async def test_established_session_gets_another_trial_when_its_debt_turns_out_small() -> None:
+    port = Port()
+    client, other = (Client(port).begin().end() for _ in range(2))
+    await asyncio.sleep(1)
+    port.begin(6)
+    await port.measure(10)
+    client.request()
+    client.complete(30)
+    assert [each.request() for each in (other, client)] == [True, False]
+    for cost_ms, outcomes in ((1, []), (500, [None])):
+        await port.sample(cost_ms)
+        assert client.outcomes == outcomes
+
+
+@pytest.mark.parametrize("has_locks", [True, False])
+@in_simulated_time
+async def test_opening_statement_of_a_transaction_with_locks_leaves_the_fast_path(has_locks: bool) -> None:
+    port = Port()
+    await port.overload()
+    client, counter, opening = Client(port), port.throttle.counter, b"update t set a = 1"
+    client.usage.opening_hash = counter.hash_statement(opening, 0, client.usage)
+    client.throttle_permit.has_locks = has_locks
+    client.request()
+    assert (Client(port).predict(opening) is not None) == has_locks
+    assert counter.may_delay(SessionUsage(), client.usage.opening_hash) == has_locks
+    assert port.throttle.is_query_of(client.throttle_permit.query, client.usage, opening) is False
+
+
+@in_simulated_time
+async def test_report_has_the_throughput_of_the_last_interval() -> None:
+    port = Port()
+    for delay_s, per_s in ((2, 5), (1, 10), (0.9995, 10)):
+        port.serve("normal", 1)
+        await port.tick(delay_s)
+        assert port.throttle.report.protected_per_s == per_s
+
+
+@in_simulated_time
 async def test_full_queue_rejects_only_sessions_without_locks() -> None:
     port = Port(classes={"normal": {"max_queue_length": 1}})
     await port.overload()
@@ -357,6 +395,7 @@ async def test_full_queue_rejects_only_sessions_without_locks() -> None:
 async def test_wait_ends_at_its_timeout() -> None:
     port = Port()
     port.has_pool_waiters = True
+    await port.tick(100)
     client, *_ = await port.overload()
     client.complete(100)
     client.request()
