@@ -1,8 +1,9 @@
 """Conditions under which ``fencing.command`` and ``isolation.command`` run."""
 
 import asyncio
-import sys
+from collections.abc import Callable
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -13,9 +14,14 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import FencingSettings, IsolationSettings
 from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.isolation import NetworkFenceRecord
 from holdfast.dcs.event_log import EventLog
-from holdfast_lab.memory_dcs import MemoryDcs
+from holdfast.ha.observation import ClusterStateProblem, Observation
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.commands import CommandResult
+from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 from holdfast_lab.sim.host import build_node_settings
+from tests.support.agent.context import KEYS, FakeAgent
 from tests.support.ha.builders import (
     N1,
     N2,
@@ -29,6 +35,7 @@ from tests.support.ha.builders import (
     primary,
     streaming,
 )
+from tests.support.simulated_time import in_simulated_time
 
 PROMOTING = make_state().open_epoch().with_candidate(N2)
 
@@ -143,18 +150,6 @@ async def test_paused_cluster_does_not_fence(voters: Voters) -> None:
     assert await voters.lead(voters.start("n2"), 60, policy=Policy(paused=True)) == []
 
 
-async def test_failed_isolation_command_is_repeated(tmp_path: Path, voters: Voters) -> None:
-    command = ("sh", "-c", f"! mkdir {tmp_path / 'tried'}")
-    settings = build_node_settings("n2", SERVING.voters, TIMEOUTS)
-    settings = settings.model_copy(update={"isolation": IsolationSettings(command=command)})
-    agent = NetworkFencing(settings, voters.dcs, voters.event_log)
-    for _ in range(5):
-        agent.observe(observation(N2, cluster_state=SERVING, now_ms=sys.maxsize))
-        assert agent._task is not None
-        await agent._task
-    assert [event.detail["ok"] for event in voters.event_log.recent] == [False, True]
-
-
 class Primaries:
     """Agents that share a DCS and log each run of ``isolation.command``."""
 
@@ -236,3 +231,140 @@ async def test_former_primary_of_switchover_is_isolated_only_if_it_failed(primar
     assert await primaries.observe(N2, switching.open_switchover_epoch(N2).with_leader(N2, quorum(N3)), N3) == []
     failed = switching.open_epoch().with_candidate(N2).with_leader(N2, quorum(N3))
     assert await primaries.observe(N2, failed, N3) == ["begin n1"]
+
+
+class Script:
+    """Both commands on n2, on the simulated clock. Each run takes the next of ``durations_s``, and None fails."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *durations_s: float | None) -> None:
+        self._durations_s = iter(durations_s)
+        self.starts_ms: list[int] = []
+        self.timeouts_s: list[float] = []
+        self.agent = agent = FakeAgent(N2)
+        monkeypatch.setattr("holdfast.agent.fencing.command.run_command", self._run)
+        monkeypatch.setattr("holdfast.agent.fencing.network_fencing.run_command", self._run)
+        settings = agent.settings.model_copy(update={"isolation": IsolationSettings(command=("isolate",))})
+        self.isolation = NetworkFencing(settings, agent.dcs, agent.event_log)
+        self.fencing = FencingCommand(FencingSettings(command=("fence",)), "main", "n2", agent.dcs, agent.event_log, 1)
+
+    async def _run(self, command: object, env: object, timeout_s: float, kill_ms: int) -> CommandResult:
+        self.starts_ms.append(monotonic_ms())
+        self.timeouts_s.append(timeout_s)
+        if (duration_s := next(self._durations_s, 0)) is None:
+            return CommandResult(False, "failed")
+        await asyncio.sleep(min(duration_s, timeout_s))
+        return CommandResult(True, "done") if duration_s < timeout_s else CommandResult(False, "killed", timed_out=True)
+
+    @property
+    def intervals_s(self) -> list[float]:
+        return [(later - earlier) / 1000 for earlier, later in pairwise(self.starts_ms)]
+
+
+LEADING = observation(N2, cluster_state=SERVING, server=primary(2, 150))
+REJOINED = replace(
+    LEADING, server=primary(2, 150, replicas=(streaming(N1, 150),)), peers={"n1": peer(N1, position=at(2, 150))}
+)
+
+
+async def show(observe: Callable[[Observation], None], o: Observation, duration_s: int, step_s: float = 0.25) -> None:
+    for _ in range(int(duration_s / step_s)):
+        observe(replace(o, now_ms=monotonic_ms()))
+        await asyncio.sleep(step_s)
+
+
+@in_simulated_time
+async def test_failing_isolation_command_is_repeated_after_growing_pauses_and_reported_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    script = Script(monkeypatch, *[None] * 7, 0, None, None, 2)
+    await show(script.isolation.observe, LEADING, 30)
+    assert script.intervals_s == [0.25, 0.5, 1, 2, 4, 8, 10]
+    await show(script.isolation.observe, REJOINED, 10)
+    assert script.intervals_s[8:] == [0.25, 0.5]
+    events = script.agent.list_events("isolation.command")
+    assert [(event["operation"], event["ok"], event["duration_ms"]) for event in events] == [
+        ("begin", False, 0),
+        ("begin", True, 0),
+        ("lift", False, 0),
+        ("lift", True, 2000),
+    ]
+
+
+@in_simulated_time
+async def test_slow_isolation_command_gets_more_time_until_it_is_fast_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script(monkeypatch, 99, 1)
+    await show(script.isolation.observe, LEADING, 40, 1)
+    await show(script.isolation.observe, REJOINED, 2)
+    assert script.timeouts_s == [30, 60, 30]
+
+
+@in_simulated_time
+async def test_isolation_command_waits_for_the_dcs_and_skips_unreadable_records(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    script = Script(monkeypatch)
+    dcs = script.agent.dcs
+    await dcs.put(KEYS.network_fence("n0"), b"{")
+    await dcs.put(KEYS.network_fence("n1"), NetworkFenceRecord("n1", 2, command_ran=True).to_json())
+    dcs.set_fault(DcsFault.REFUSED)
+    await show(script.isolation.observe, REJOINED, 2)
+    dcs.set_fault(DcsFault.NONE)
+    await show(script.isolation.observe, REJOINED, 4)
+    assert script.starts_ms == [4000], "the records are read at the fifth attempt, after 3.75 s"
+    entry = await dcs.get(KEYS.network_fence("n1"))
+    assert NetworkFenceRecord.from_json(entry.value) == NetworkFenceRecord("n1", 2, lifted=True)
+
+
+@pytest.mark.parametrize(
+    "o",
+    [
+        replace(LEADING, policy=Policy(paused=True)),
+        replace(LEADING, state_problem=ClusterStateProblem.FOREIGN),
+        replace(LEADING, cluster_state=None),
+        observation(N3, cluster_state=SERVING),
+    ],
+)
+@in_simulated_time
+async def test_only_the_primary_of_a_managed_cluster_runs_a_command(
+    monkeypatch: pytest.MonkeyPatch, o: Observation
+) -> None:
+    script = Script(monkeypatch)
+    await script.agent.dcs.put(KEYS.cluster_state, SERVING.to_json())
+    await show(script.isolation.observe, o, 3)
+    await show(script.fencing.observe, o, 3)
+    assert script.starts_ms == []
+
+
+@in_simulated_time
+async def test_failing_fencing_command_leaves_the_host_more_and_more_time_to_boot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    script = Script(monkeypatch, 99, *[None] * 5, 4)
+    await script.agent.dcs.put(KEYS.cluster_state, SERVING.to_json())
+    await script.agent.dcs.put(KEYS.fencing_record("n1"), b"{")
+    await show(script.fencing.observe, LEADING, 1000, 2)
+    assert script.intervals_s == [30 + 10, 20, 40, 80, 160, 300]
+    assert script.timeouts_s == [30, *[60] * 6]
+    assert [event["duration_ms"] for event in script.agent.list_events("fence.done")] == [30_000, *[0] * 5, 4000]
+
+
+@in_simulated_time
+async def test_only_the_first_run_of_the_fencing_command_does_without_the_dcs(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script(monkeypatch)
+    await script.agent.dcs.put(KEYS.cluster_state, SERVING.to_json())
+    script.agent.dcs.set_fault(DcsFault.TIMEOUT)
+    script.fencing.on_epoch_opened(observation(N2))
+    await show(script.fencing.observe, LEADING, 10)
+    assert script.starts_ms == [0]
+    script.agent.dcs.set_fault(DcsFault.NONE)
+    await show(script.fencing.observe, LEADING, 20)
+    assert len(script.starts_ms) == 2, "the first success was not recorded"
+
+
+@in_simulated_time
+async def test_node_that_steps_down_between_two_runs_is_not_fenced_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script(monkeypatch, None)
+    await script.agent.dcs.put(KEYS.cluster_state, SERVING.to_json())
+    for o, duration_s in ((LEADING, 3), (REJOINED, 1), (LEADING, 20)):
+        await show(script.fencing.observe, o, duration_s)
+    assert script.starts_ms == [TIMEOUTS.unreachable_timeout_ms]

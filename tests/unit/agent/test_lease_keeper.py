@@ -1,17 +1,21 @@
 """Acquisition and renewal of the leader lease."""
 
 import asyncio
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.fencing.lease import LeaseHolder, LeaseKeeper
+from holdfast.agent.fencing.lease import LeaseGrant, LeaseHolder, LeaseKeeper
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lease import LeaseRecord
 from holdfast.system.clock import monotonic_ms
-from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
-from tests.support.ha.builders import N1, TIMEOUTS
+from tests.support.agent.context import KEYS, FakeAgent, fake, returning, running_all
+from tests.support.ha.builders import N1, N2, TIMEOUTS, any_of, make_state
 from tests.support.simulated_time import in_simulated_time, running
 
 
@@ -109,3 +113,163 @@ async def test_lease_outlasts_a_slow_dcs_while_a_voter_is_lost(delays_s: list[fl
             assert expires_ms <= requested_ms[-1] + TIMEOUTS.leader_lease_ms - TIMEOUTS.lease_margin_ms
             was_valid &= monotonic_ms() < expires_ms
     assert was_valid is is_kept
+
+
+HOLDER = LeaseHolder(N1, 1, None, ("n1", "n2", "n3"))
+USABLE_MS = TIMEOUTS.leader_lease_ms - TIMEOUTS.lease_margin_ms
+
+
+class Primary:
+    """A lease keeper, the deadline of its server's watchdog, and voters that grant a lease if ``has_grants``."""
+
+    def __init__(self, inherited: tuple[int, str] | None = None) -> None:
+        self.dcs = FakeAgent().dcs
+        self.deadline_ms = None if inherited is None else inherited[0]
+        self.has_grants = False
+        self.faults: dict[str, Exception] = {}
+        self.wake_ups = 0
+        server = fake(
+            start_watchdog=returning(lambda: self.faults.get("start")),
+            arm_watchdog=returning(lambda until_ms, _: self.faults.get("arm") or self._arm(until_ms)),
+            disarm_watchdog=returning(lambda: self._arm(None)),
+            read_watchdog_deadline=returning(lambda: inherited),
+        )
+        peers = fake(request_lease_grants=returning(lambda *_: self.has_grants))
+        cache = DcsCache(self.dcs, KEYS, lambda: None)
+        self.keeper = LeaseKeeper(server, self.dcs, cache, KEYS, TIMEOUTS, peers, self._wake)
+
+    def _arm(self, until_ms: int | None) -> Exception | None:
+        self.deadline_ms = until_ms
+        return None
+
+    def _wake(self) -> None:
+        self.wake_ups += 1
+
+    async def read_after(self, duration_s: float) -> int | None:
+        """Return the expiry of the lease, on which the keeper and the watchdog must agree."""
+        await asyncio.sleep(duration_s)
+        assert self.keeper.expires_at_ms(N1, 1) == self.deadline_ms
+        return self.deadline_ms
+
+    async def read_record(self) -> LeaseRecord:
+        return LeaseRecord.from_json((await self.dcs.get(KEYS.lease)).value)
+
+
+@in_simulated_time
+async def test_lease_is_taken_and_released_at_once_and_renewed_with_each_heartbeat() -> None:
+    n1 = Primary()
+    async with running_all(n1.keeper.run()):
+        assert await n1.read_after(0.125) is None
+        n1.keeper.set_desired_holder(HOLDER)
+        assert await n1.read_after(0.125) == 125 + USABLE_MS
+        n1.keeper.set_desired_holder(replace(HOLDER, voters=()))
+        assert await n1.read_after(0.5) == 625 + USABLE_MS
+        assert (n1.keeper.expires_at_ms(N1, 2), n1.keeper.expires_at_ms(N2, 1), n1.wake_ups) == (None, None, 1)
+        n1.keeper.set_desired_holder(None)
+        assert await n1.read_after(5) == 625 + USABLE_MS, "the watchdog must kill the server"
+        await n1.keeper.acquire(HOLDER)
+        assert await n1.read_after(0.125) == 5750 + USABLE_MS
+        n1.keeper.release()
+        assert await n1.read_after(0.125) is None
+
+
+@pytest.mark.parametrize("step", ["start", "arm"])
+@pytest.mark.parametrize("error", [PostgresError(), OSError()])
+@in_simulated_time
+async def test_lease_does_not_count_until_the_watchdog_is_armed(step: str, error: Exception) -> None:
+    n1 = Primary()
+    n1.faults[step] = error
+    n1.keeper.set_desired_holder(HOLDER)
+    async with running_all(n1.keeper.run()):
+        assert (await n1.read_after(0.75), n1.wake_ups) == (None, 0)
+        n1.faults.clear()
+        assert await n1.read_after(0.5) == 1000 + USABLE_MS
+
+
+@pytest.mark.parametrize("is_distrusted", [False, True])
+@in_simulated_time
+async def test_grants_extend_a_lease_but_neither_start_nor_revive_one(is_distrusted: bool) -> None:
+    n1 = Primary()
+    n1.has_grants = True
+    n1.dcs.set_fault(DcsFault.REFUSED)
+    n1.keeper.set_desired_holder(HOLDER)
+    async with running_all(n1.keeper.run()):
+        assert await n1.read_after(0.25) is None
+        n1.dcs.set_fault(DcsFault.NONE)
+        assert await n1.read_after(0.5) == 500 + USABLE_MS
+        if is_distrusted:
+            n1.keeper.distrust_dcs()
+        else:
+            n1.dcs.set_fault(DcsFault.REFUSED)
+        assert await n1.read_after(4.5) == 5000 + USABLE_MS
+        n1.has_grants = False
+        await asyncio.sleep(2)
+        n1.has_grants = True
+        assert await n1.read_after(2) == 5000 + USABLE_MS
+
+
+@pytest.mark.parametrize(("epoch", "expiry_ms"), [(1, USABLE_MS), (2, None)])
+@in_simulated_time
+async def test_record_that_the_cache_has_missed_is_replaced_at_once_unless_it_is_of_a_later_epoch(
+    epoch: int, expiry_ms: int | None
+) -> None:
+    n1 = Primary()
+    await n1.dcs.put(KEYS.lease, LeaseRecord(N1, epoch, None).to_json())
+    n1.keeper.set_desired_holder(HOLDER)
+    async with running_all(n1.keeper.run()):
+        assert await n1.read_after(0.25) == expiry_ms
+
+
+@in_simulated_time
+async def test_restarted_agent_keeps_the_inherited_lease_and_records_no_shorter_one() -> None:
+    n1 = Primary((20_000, f"{N1} 1"))
+    await n1.keeper.adopt()
+    assert (await n1.read_after(1), n1.keeper.expires_at_ms(N1, 2)) == (20_000, None)
+    await n1.keeper.acquire(HOLDER)
+    assert (await n1.read_record()).duration_ms == 19_000 + TIMEOUTS.lease_margin_ms
+    assert await n1.read_after(0) == 1000 + USABLE_MS
+
+
+@in_simulated_time
+async def test_inherited_watchdog_stays_armed_until_the_lease_is_released() -> None:
+    n1 = Primary((20_000, f"{N1} 1"))
+    await n1.keeper.adopt()
+    async with running_all(n1.keeper.run()):
+        assert await n1.read_after(2) == 20_000
+        n1.keeper.release()
+        assert await n1.read_after(1) is None
+
+
+@in_simulated_time
+async def test_lease_is_prolonged_for_a_restart_only_through_the_dcs() -> None:
+    n1 = Primary()
+    n1.has_grants = True
+    assert await n1.keeper.prolong(), "there is no lease"
+    n1.keeper.end_prolongation()
+    await n1.keeper.acquire(HOLDER)
+    n1.dcs.set_fault(DcsFault.REFUSED)
+    async with running_all(n1.keeper.run()):
+        assert not await n1.keeper.prolong()
+        assert monotonic_ms() == pytest.approx(TIMEOUTS.leader_lease_ms, abs=20)
+        n1.dcs.set_fault(DcsFault.NONE)
+        assert await n1.keeper.prolong()
+        assert monotonic_ms() == pytest.approx(TIMEOUTS.leader_lease_ms, abs=40)
+        assert (await n1.read_record()).duration_ms == TIMEOUTS.agent_restart_lease_ms
+        n1.keeper.end_prolongation()
+        await asyncio.sleep(2)
+        assert (await n1.read_record()).duration_ms == TIMEOUTS.leader_lease_ms
+
+
+@in_simulated_time
+async def test_grant_lasts_for_the_longest_lease_that_it_may_have_been_asked_for() -> None:
+    cache = fake(cluster_state=make_state(), lease=None)
+    grant = LeaseGrant("n4", cache, TIMEOUTS)
+    assert grant.expires_at_ms() == 0
+    for duration_ms, expiry_ms in ((1, 3000), (5000, 5000), (4000, 5000)):
+        grant.grant(duration_ms)
+        assert grant.expires_at_ms() == expiry_ms
+    await asyncio.sleep(10)
+    cache.cluster_state = replace(make_state().with_quorum(any_of(0)), voters=("n1", "n2", "n3", "n4"))
+    assert grant.expires_at_ms() == 13_000, "the primary may hold grants for which the new voter was not asked"
+    await asyncio.sleep(10)
+    assert grant.expires_at_ms() == 13_000

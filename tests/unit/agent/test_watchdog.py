@@ -12,6 +12,8 @@ from holdfast.core.config.settings import FencingSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.cpu_wait import CpuWaitMeter
 from holdfast.system.waiting import Wait
+from tests.support.agent.context import returning
+from tests.support.simulated_time import in_simulated_time, running
 
 
 class FakeDevice:
@@ -56,26 +58,51 @@ def test_missing_device_is_reported_at_startup(tmp_path: Path) -> None:
     Watchdog(FencingSettings(), tmp_path, lambda: True).check()
 
 
-async def test_watchdog_is_fed_only_on_primary_while_ha_loop_runs(fifo: FakeDevice) -> None:
+@in_simulated_time
+async def test_watchdog_is_fed_only_on_primary_while_ha_loop_runs(
+    fifo: FakeDevice, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_after(duration_s: float) -> bytes:
+        await asyncio.sleep(duration_s)
+        return fifo.read()
+
+    monkeypatch.setattr(asyncio, "to_thread", returning(lambda function, state: function(state)))
+    monkeypatch.setattr(CpuWaitMeter, "measure_wait_s", lambda _, elapsed_s: 0)
     is_primary = True
-    settings = FencingSettings(watchdog_device=fifo.path, watchdog_timeout_s=5)
+    settings = FencingSettings(watchdog_device=fifo.path, watchdog_timeout_s=10)
     watchdog = Watchdog(settings, fifo.path.parent, lambda: is_primary)
-    running = asyncio.create_task(watchdog.run())
-    try:
+    assert not watchdog.adopt()
+    async with running(watchdog.run()):
+        assert await read_after(3) == b""
         watchdog.on_iteration_done()
-        await _until(lambda: b"\0" in fifo.read(), watchdog=watchdog)
-        await asyncio.sleep(3.2)  # the HA loop is stalled: writes stop after half of the timeout
-        fifo.read()
-        await asyncio.sleep(1.5)
-        assert fifo.read() == b""
+        assert await read_after(20) == b"\0\0", "every 2 s, for less than half of the timeout"
+        await asyncio.sleep(0.001)
         watchdog.on_iteration_done()
-        await _until(lambda: b"\0" in fifo.read(), watchdog=watchdog)
+        assert await read_after(20) == b"\0\0\0"
+        successor = Watchdog(settings, fifo.path.parent, lambda: True)
+        assert successor.adopt()
+        successor.on_dcs_connected()
+        async with running(successor.run()):
+            assert await read_after(3) == b"", "the grace period ends with the wait for the DCS"
         is_primary = False
-        await _until(lambda: fifo.read().endswith(b"V"), watchdog=watchdog)
-    finally:
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
-        watchdog.close()
+        assert await read_after(20) == b"V"
+        is_primary = True
+        watchdog.on_iteration_done()
+        assert await read_after(2) == b"\0"
+    assert fifo.read() == b""
+    watchdog.close()
+    assert (fifo.read(), Watchdog(settings, fifo.path.parent, lambda: True).adopt()) == (b"V", False)
+
+
+@in_simulated_time
+async def test_watchdog_survives_a_missing_device_and_state_directory(tmp_path: Path) -> None:
+    watchdog = Watchdog(FencingSettings(watchdog_device=tmp_path / "none"), tmp_path / "none", lambda: True)
+    watchdog.on_iteration_done()
+    async with running(watchdog.run()):
+        await asyncio.sleep(5)
+    watchdog.close()
+    assert not watchdog.adopt()
+    assert not Watchdog(FencingSettings(), tmp_path, lambda: True).adopt()
 
 
 async def run_briefly(fifo: FakeDevice, *, on_primary: bool = True, iterates: bool = False) -> bytes:
@@ -85,9 +112,9 @@ async def run_briefly(fifo: FakeDevice, *, on_primary: bool = True, iterates: bo
     if iterates:
         watchdog.on_iteration_done()
     others = asyncio.all_tasks()
-    running = asyncio.create_task(watchdog.run())
+    task = asyncio.create_task(watchdog.run())
     await asyncio.sleep(0)
-    running.cancel()
+    task.cancel()
     await asyncio.wait(asyncio.all_tasks() - others)
     return fifo.read()
 
@@ -100,14 +127,6 @@ async def test_restarted_agent_adopts_armed_watchdog(fifo: FakeDevice, tmp_path:
     assert await run_briefly(fifo) == b"", "not fed again without an HA loop iteration"
     assert await run_briefly(fifo, on_primary=False) == b"\0V"
     assert await run_briefly(fifo, on_primary=False) == b""
-
-
-async def _until(condition: object, watchdog: Watchdog) -> None:
-    assert callable(condition)
-    async with asyncio.timeout(60):
-        while not condition():
-            watchdog.on_iteration_done()
-            await asyncio.sleep(0.05)  # the device is written on a timer, so poll
 
 
 @pytest.mark.parametrize(("waiting_share", "fed_s"), [(0.0, 7), (0.75, 29), (1.0, 239)])
