@@ -3,14 +3,17 @@
 import asyncio
 import contextlib
 import itertools
+import json
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import pytest
 
+from holdfast.agent import http_api
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
@@ -18,17 +21,23 @@ from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.run import _run_until_stopped, assemble_witness
 from holdfast.agent.witness import Witness
 from holdfast.core.config.settings import WitnessSettings
+from holdfast.core.model.drain import DEFAULT_DRAIN
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.event import HlcTimestamp
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha.growth import MemberAnnouncement
 from holdfast.system.security.tokens import Tokens
 from holdfast_lab.memory_dcs import MemoryDcs
+from tests.support.agent.context import FakeAgent, fake, returning
+from tests.support.cli.cluster import build_request
 from tests.support.flood import exchange, flood, read_until_closed
 from tests.support.ha.builders import N1, N2, at, observation, peer, report
 from tests.support.ports import free_port
 from tests.support.project_files import ROOT
 from tests.support.proxy.cluster import until
+from tests.support.simulated_time import in_simulated_time
 
 PUBLIC = {
     "/live",
@@ -279,3 +288,99 @@ async def test_announcement_needs_the_operator_right(
         await client.close()
         await api.stop()
     assert received == [announcement] * count
+
+
+class Backend:
+    """An agent that accepts every operator request, and keeps its arguments."""
+
+    def __init__(self, **options: Any) -> None:
+        self.is_polled = True
+        self.is_policy_unreadable = False
+        self.epoch = 1
+        self.control = self
+        self.calls: list[tuple[object, ...]] = []
+        backend: Any = self
+        self._server = AgentApi(FakeAgent().settings.api, "operator", backend, (), events={}, **options).server
+
+    def __getattr__(self, name: str) -> Any:
+        def accept(*args: object, **options: object) -> tuple[bool, str]:
+            self.calls.append((name, *args, options))
+            return True, ""
+
+        return returning(accept)
+
+    def has_polled(self) -> bool:
+        return self.is_polled
+
+    def grant_lease(self, leader: object, epoch: int, duration_ms: int) -> bool:
+        return duration_ms == 0
+
+    async def request(self, method: str, path: str, body: object = None, **query: str) -> int:
+        """Return the status, which the field ``ok`` of a response to a POST request must agree with."""
+        if method == "GET" and path in self._server.pages:
+            return self._server.pages[path]().status
+        (route,) = (route for route in self._server.routes if (route.method, route.path) == (method, path))
+        response: Any = await route.handler(build_request(method, body, query))
+        assert method == "GET" or json.loads(response.text)["ok"] is (response.status == 200)
+        return int(response.status)
+
+
+OPTIONS = {"force": False, "lose_slots": False, "drain": DEFAULT_DRAIN}
+
+
+@pytest.mark.parametrize(
+    ("body", "call"),
+    [
+        (None, ("switchover", None, OPTIONS)),
+        ({"target": "n2", "force": True}, ("switchover", "n2", OPTIONS | {"force": True})),
+        (
+            {"at_ms": 5, "dry_run": True, "lose_slots": True},
+            ("dry_run_switchover", None, OPTIONS | {"lose_slots": True}),
+        ),
+        ({"at_ms": 0, "force": True}, ("schedule_switchover", PlannedSwitchover(None, 0, True), {})),
+        ({"at_ms": 5, "cancel": True}, ("cancel_scheduled_switchover", {})),
+    ],
+)
+@in_simulated_time
+async def test_body_selects_the_kind_of_switchover(body: object, call: tuple[object, ...]) -> None:
+    backend = Backend()
+    assert (await backend.request("POST", "/switchover", body), backend.calls) == (200, [call])
+
+
+@in_simulated_time
+async def test_status_tells_what_became_of_a_request() -> None:
+    backend = Backend()
+    grant = {"leader": N1.application_name, "epoch": 1}
+    bodies = (grant, grant | {"duration_ms": 1}, grant | {"api_url": "a"}, grant | {"api_url": "z"}, {}, [])
+    assert [await backend.request("POST", "/lease-grant", body) for body in bodies] == [200, 409, 409, 409, 400, 400]
+    assert await backend.request("POST", "/authorize") == 200
+    backend.is_policy_unreadable = True
+    assert await backend.request("GET", "/policy") == 503
+
+
+@in_simulated_time
+async def test_agent_that_has_not_polled_neither_reports_nor_acts() -> None:
+    backend = Backend()
+    backend.is_polled = False
+    requests = [("POST", "/approve"), *(("GET", path) for path in ("/node", "/node-stream", "/policy", "/metrics"))]
+    assert ([await backend.request(*request) for request in requests], backend.calls) == ([503] * 5, [])
+
+
+@in_simulated_time
+async def test_failure_of_the_server_is_status_503() -> None:
+    backend: Any = Backend(progress=returning(PostgresError))
+    backend.list_slow_work = returning(PostgresError)
+    assert await backend.request("GET", "/sessions", work="") == 503
+    assert await backend.request("GET", "/replication") == 503
+    assert await Backend().request("GET", "/replication") == 421
+    backend.describe_sessions = returning(lambda changes_primary: backend.calls.append(changes_primary) or [])
+    for query in ({}, {"switchover": ""}):
+        assert await backend.request("GET", "/sessions", **query) == 200
+    assert backend.calls == [False, True]
+
+
+@in_simulated_time
+async def test_port_in_use_is_an_error_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_api, "listen", returning(lambda *_: OSError(98, "in use")))
+    with pytest.raises(HostEnvironmentError, match="8008"):
+        await http_api._start_server(fake(start=None, stop=returning(str)), FakeAgent().settings.api)

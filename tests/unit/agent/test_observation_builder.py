@@ -1,6 +1,7 @@
 """State that the observer keeps between polls."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -17,18 +18,24 @@ from holdfast.ha.repair_ladder import RepairEvidence
 from holdfast.ha.rules import NODE_RULES
 from tests.support.ha.builders import (
     BOTH,
+    FRESH_MS,
     N1,
     N2,
     N3,
+    N4,
     NOW_MS,
+    PAUSED,
+    STOPPED,
     TIMEOUTS,
     at,
     make_state,
+    participant,
     peer,
     primary,
     standby,
     streaming,
 )
+from tests.unit.ha.test_region import DR, HOME, view, with_region
 
 PERSISTED = PersistentState("main", "id", 1, N1.incarnation)
 LEADER = NodeRecord(N1, NodeState.PRIMARY, 1, "n1", 1, "http://n1")
@@ -229,3 +236,160 @@ def test_node_that_waits_to_be_added_does_not_suspect_the_primary() -> None:
         status = observer.observe(poll(standby(1, 100, None), now_ms, {"n1": seen})).health_status
         assert status is not None
         assert not status.is_unhealthy
+
+
+def following(now_ms: int = NOW_MS, **changes: object) -> PollResult:
+    return replace(poll(standby(1, 100, "n1:1"), now_ms), **changes)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({"unreadable": True}, "UNREADABLE"),
+        ({"cluster_state": None}, "MISSING"),
+        ({"cluster_state": None, "bootstrapping": True}, None),
+        ({"cluster_state": None, "persistent_state": replace(PERSISTED, epoch=0)}, "UNKNOWN_DATA_DIRECTORY"),
+        ({"cluster_state": None, "persistent_state": None}, "UNKNOWN_DATA_DIRECTORY"),
+        ({"cluster_state": None, "persistent_state": None, "system_identifier": None}, None),
+        *(({"persistent_state": replace(PERSISTED, cluster_id=name)}, "FOREIGN") for name in "az"),
+        *(({"system_identifier": name}, "SYSTEM_ID_MISMATCH") for name in "az"),
+        ({"system_identifier": None, "persistent_state": None}, None),
+        ({"persistent_state": replace(PERSISTED, epoch=2)}, "OLDER_THAN_PROMISED_EPOCH"),
+        ({"persistent_state": replace(PERSISTED, epoch=0)}, None),
+        ({"policy_problem": ClusterStateProblem.POLICY_OUTDATED}, "POLICY_OUTDATED"),
+    ],
+)
+def test_cluster_state_is_trusted_only_if_it_matches_the_node(changes: dict[str, Any], problem: str | None) -> None:
+    o = Observer("n2", TIMEOUTS).observe(following(**changes))
+    assert o.state_problem is (None if problem is None else ClusterStateProblem[problem])
+
+
+def test_node_without_saved_state_has_promised_nothing() -> None:
+    o = Observer("n2", TIMEOUTS).observe(following(persistent_state=None))
+    assert (o.member, o.promised_epoch, o.persisted_version, o.cluster_id) == (None, 0, (0, 0), None)
+
+
+@pytest.mark.parametrize(("gap_ms", "is_blamed"), [(-1, True), (0, False)])
+def test_gap_of_the_unreachable_timeout_counts_as_a_suspension(gap_ms: int, is_blamed: bool) -> None:
+    observer = Observer("n2", TIMEOUTS)
+    resumed_ms = NOW_MS + TIMEOUTS.unreachable_timeout_ms + gap_ms
+    for now_ms in (NOW_MS, resumed_ms, resumed_ms + 10):
+        status = observer.observe(following(now_ms, peers={"n1": peer(N1)})).health_status
+    assert status is not None
+    assert (status.state is HealthState.UNREACHABLE) is is_blamed
+
+
+def test_only_new_states_and_new_wal_of_the_candidate_are_progress() -> None:
+    observer, state = Observer("n3", TIMEOUTS), make_state(2, EpochPhase.PROMOTING, N2)
+    steps = [("a", None, 0), ("a", 1, 1), ("b", 1, 2), ("a", None, 2), ("b", 1, 2), ("b", 2, 5)]
+    for elapsed_ms, (observed, lsn, progress_ms) in enumerate(steps):
+        peers = {"n2": peer(N2, observed_state=observed, replay_lsn=lsn)}
+        o = observer.observe(following(NOW_MS + elapsed_ms, cluster_state=state, peers=peers))
+        assert (o.progress_ms, o.phase_since_ms) == (NOW_MS + progress_ms, NOW_MS)
+
+
+def test_election_is_suspected_once_it_has_made_no_progress_and_its_end_is_a_failover() -> None:
+    observer, electing = Observer("n3", TIMEOUTS), make_state().open_epoch()
+    due_ms = NOW_MS + TIMEOUTS.election_timeout_ms
+    assert observer.observe(following(NOW_MS - 1)).last_failover_ms is None
+    observations = [
+        observer.observe(following(t, cluster_state=electing)) for t in (NOW_MS, due_ms - 1, due_ms, due_ms + 1)
+    ]
+    assert [(o.suspected_since_ms, o.last_failover_ms) for o in observations] == [(None, None)] * 2 + [
+        (due_ms, None)
+    ] * 2
+    joined = following(due_ms + 2, cluster_state=electing, participants=(participant(N3, 2, 1, 100),))
+    o = observer.observe(joined)
+    assert (o.progress_ms, o.suspected_since_ms, o.candidate_ready_since_ms) == (due_ms + 2, None, None)
+    joined = replace(joined, participants=(*joined.participants, participant(N2, 2, 1, 100)))
+    for now_ms in (due_ms + 3, due_ms + 4):
+        assert observer.observe(replace(joined, now_ms=now_ms)).candidate_ready_since_ms == due_ms + 3
+    serving = electing.with_candidate(N2).with_leader(N2, BOTH)
+    assert observer.observe(following(due_ms + 5, cluster_state=serving)).last_failover_ms == due_ms + 5
+
+
+def test_end_of_wal_is_forgotten_when_the_files_may_have_changed() -> None:
+    stopped = poll(STOPPED)
+    for before, after, is_kept in (
+        (stopped, stopped, True),
+        (stopped, replace(stopped, policy=PAUSED, is_upgrading=True), True),
+        (replace(stopped, policy=PAUSED), stopped, False),
+        (replace(stopped, is_upgrading=True), stopped, False),
+        (stopped, poll(ServerView(ServerStatus.STARTING)), False),
+    ):
+        observer = Observer("n1", TIMEOUTS)
+        observer.observe(before)
+        observer.local_wal_end = at(1, 100)
+        assert (observer.observe(after).stopped_end_of_wal is not None) is is_kept
+
+
+def test_primary_remembers_when_each_standby_last_streamed() -> None:
+    observer = Observer("n1", TIMEOUTS)
+    replicas = streaming(N2, 100), replace(streaming(N3, 100), state="catchup"), replace(streaming(N4, 1), state="x")
+    for now_ms in (NOW_MS, NOW_MS + 1):
+        o = observer.observe(poll(primary(1, 100, replicas=replicas), now_ms))
+    assert o.last_streamed_ms == {N2: NOW_MS + 1, N3: NOW_MS}
+    observer.barrier_lsn = Lsn(100)
+    o = observer.observe(poll(ServerView(ServerStatus.UNRESPONSIVE)))
+    assert (o.last_streamed_ms, o.barrier_lsn) == ({}, 100)
+    assert observer.observe(poll(STOPPED)).barrier_lsn is None
+
+
+def test_failed_clone_is_remembered_only_while_the_node_retires_in_the_same_phase() -> None:
+    outside, member = Observer("n4", TIMEOUTS), Observer("n2", TIMEOUTS)
+    results = []
+    for observer in (outside, member):
+        observer.observe(following())
+        observer.on_clone_failed(7)
+        for result in (following(NOW_MS + 1), following(NOW_MS + 2, cluster_state=make_state().open_epoch())):
+            o = observer.observe(result)
+            results.append((o.retiring_since_ms, o.reinit_failed_ms))
+    assert results == [(NOW_MS, 7), (NOW_MS, None), (None, None), (None, None)]
+
+
+@pytest.mark.parametrize(
+    ("relay", "upstream", "lsn", "is_stuck"),
+    [
+        (peer(N1), "n1:1", 100, True),
+        (peer(N1, NOW_MS - FRESH_MS), "n1:1", 100, True),
+        (peer(N1, NOW_MS - FRESH_MS - 1), "n1:1", 100, False),
+        (peer(N1, position=at(1, 99)), "n1:1", 100, False),
+        (peer(N1, position=at(1, 200)), "n1:1", 101, False),
+        (peer(N1, position=None), "n1:1", 100, False),
+        (peer(N1, streaming=False), "n1:1", 100, False),
+        (PeerState(), "n1:1", 100, False),
+        (peer(N1), None, 100, False),
+    ],
+)
+def test_follower_lacks_its_stream_only_if_the_relay_has_wal_for_it_and_nothing_arrives(
+    relay: PeerState, upstream: str | None, lsn: int, is_stuck: bool
+) -> None:
+    observer = Observer("n2", TIMEOUTS)
+    for end in (100, lsn):
+        server = replace(standby(1, end, upstream), streaming=False)
+        o = observer.observe(replace(poll(server, peers={"n1": relay}), cluster_state=DR))
+    assert (o.leader_address, observer._lacks_stream) == ("n1:1", is_stuck)
+    observer.on_started()
+    assert not observer._lacks_stream
+
+
+@pytest.mark.parametrize("may_rewind", [False, True])
+def test_relay_lacks_its_stream_only_after_a_request_to_rejoin(may_rewind: bool) -> None:
+    observer = Observer("n1", TIMEOUTS)
+    server = replace(standby(1, 100, "remote-n1:5432"), streaming=False)
+    for _ in range(2):
+        observer.observe(replace(poll(server), cluster_state=with_region(DR, may_rewind=may_rewind), remote=view(HOME)))
+    assert observer._lacks_stream is may_rewind
+
+
+@pytest.mark.parametrize(
+    ("is_streaming", "peer_streams", "expected"), [(False, False, []), (True, False, ["n2"]), (False, True, ["n3"])]
+)
+def test_only_streaming_standbys_offer_free_space(
+    monkeypatch: pytest.MonkeyPatch, is_streaming: bool, peer_streams: bool, expected: list[str]
+) -> None:
+    monkeypatch.setattr("holdfast.agent.observation_builder.any_standby_has_free_space", lambda *args: args[:2])
+    peers = {"n1": peer(N1, health="n1"), "n3": peer(N3, health="n3", streaming=peer_streams), "n4": PeerState()}
+    result = following(server=replace(standby(1, 100), streaming=is_streaming), peers=peers, health="n2")
+    compared: object = Observer("n2", TIMEOUTS)._standby_has_free_space(result, N1)
+    assert compared == ("n1", expected)

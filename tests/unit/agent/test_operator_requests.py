@@ -1,9 +1,11 @@
 """Operator requests to agents with a stale DCS cache, and concurrent requests."""
 
 import asyncio
+import contextlib
 import inspect
+from collections.abc import Callable
 from dataclasses import replace
-from typing import cast
+from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -13,28 +15,32 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.membership import delete_node_records
-from holdfast.agent.operator_requests import ClusterControl, ControlledServer
+from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl, ControlledServer
 from holdfast.agent.zones import ZoneService
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.config.timeouts import MAX_LEASE_MS
-from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.cluster_state import ClusterState, Member
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, ClientBackend
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.inventory import UnloggedCheck
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.model.rehearsal import RehearsalFailure
 from holdfast.core.model.requester import EPOCH_HEADER
+from holdfast.core.model.retention import RetentionSetting
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.state_table import decide
-from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
-from tests.support.agent.context import FakeAgent, returning
+from holdfast.system.clock import monotonic_ms
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from tests.support.agent.context import FakeAgent, fake, now_s, returning
 from tests.support.cli.cluster import START_MS, SimulatedCluster, sim
-from tests.support.ha.builders import N1, N2, TIMEOUTS, make_state, observation, peer, report
-from tests.unit.ha.test_region import FINAL, leader, stopped
+from tests.support.ha.builders import N1, N2, PAUSED, STOPPED, TIMEOUTS, make_state, observation, peer, report
+from tests.support.simulated_time import in_simulated_time
+from tests.unit.ha.test_region import DR, FINAL, leader, stopped
 from tests.unit.ha.test_switchover import leading
 
 __all__ = ["sim"]
@@ -450,3 +456,227 @@ async def test_only_slow_sessions_count_as_work(dcs: MemoryDcs) -> None:
     features.list_backends = returning(lambda: PostgresError("no login"))
     (line,) = await stale_control(dcs, "n1", observation(N1), features).describe_sessions()
     assert "no login" in line
+
+
+async def create_control(o: Observation, features: FeatureHooks | None = None) -> Any:
+    """Return a control whose DCS and cache have the cluster state and the policy of ``o``."""
+    dcs = MemoryDcs("main", MemoryBackend())
+    control = stale_control(dcs, o.node, None, features)
+    control._server = fake(checkpoint=returning(str), count_free_replication=returning(dict))
+    cache = control._dcs_cache
+    cache.cluster_state, cache.policy = o.cluster_state, o.policy
+    if o.cluster_state is not None:
+        cache.cluster_state_revision = await dcs.put(KEYS.cluster_state, o.cluster_state.to_json())
+    current = replace(o, cluster_state_revision=cache.cluster_state_revision)
+    control._last_observation = lambda: current
+    return control
+
+
+@pytest.mark.parametrize(
+    ("o", "is_leader", "is_awaiting_clone"),
+    [
+        (leading(), True, False),
+        (replace(leading(), policy=PAUSED), False, False),
+        (replace(leading(), server=STOPPED), False, False),
+        (replace(leading(), member=N2, node="n2"), False, False),
+        (observation(None), False, True),
+        (observation(None, node="n4"), False, False),
+        (observation(None, cluster_state=None), False, False),
+    ],
+)
+@in_simulated_time
+async def test_role_of_the_local_node(o: Observation, is_leader: bool, is_awaiting_clone: bool) -> None:
+    control = await create_control(o)
+    assert (control.is_leader(), control.is_awaiting_clone()) == (is_leader, is_awaiting_clone)
+
+
+@pytest.mark.parametrize(
+    ("durations_ms", "count"),
+    [([9000, 500], 2), ([9000, 501, 0], 3), ([9000, 4000, 3000], 3), ([9000, 4000, 2875, 2875], 4)],
+)
+@in_simulated_time
+async def test_checkpoint_is_repeated_while_it_is_long_and_gets_much_shorter(
+    durations_ms: list[int], count: int
+) -> None:
+    control = await create_control(leading())
+    remaining_ms = [*durations_ms, 0, 0]
+    control._server.checkpoint = lambda: asyncio.sleep(remaining_ms.pop(0) / 1000 + 1e-6)
+    assert (await control.switchover("n2"))[0]
+    assert len(remaining_ms) == len(durations_ms) + 2 - count
+    assert monotonic_ms() == sum(durations_ms) + TIMEOUTS.switchover_notice_ms
+
+
+@pytest.mark.parametrize(
+    ("state", "policy"),
+    [
+        (make_state().open_epoch(), Policy()),
+        (make_state().with_switchover_target("n3"), Policy()),
+        (leader().cluster_state, Policy()),
+        (make_state(), PAUSED),
+        (None, Policy()),
+    ],
+)
+@in_simulated_time
+async def test_change_of_roles_during_the_checkpoint_ends_the_switchover(
+    state: ClusterState | None, policy: Policy
+) -> None:
+    def change() -> None:
+        cache.cluster_state, cache.policy = state, policy
+
+    control = await create_control(leading(), FeatureHooks(list_backends=returning(list)))
+    cache = control._dcs_cache
+    control._server.checkpoint = returning(change)
+    assert await control.switchover("n2") == (False, CONCURRENT_CHANGE_MESSAGE)
+    assert list(control._event_log.recent) == []
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda control: control.switchover("n2"),
+        lambda control: control.change_region({"operation": "remove"}),
+        lambda control: control.change_node({"operation": "reinit", "node": "n3"}),
+        lambda control: control.change_node({"operation": "remove", "node": "n9", "if_exists": True}),
+        lambda control: control.change_node({"operation": "add", "node": "n3"}),
+    ],
+)
+@pytest.mark.parametrize("fault", ["outdated", "unavailable"])
+@in_simulated_time
+async def test_request_is_refused_unless_the_dcs_confirms_the_cached_state(
+    send: Callable[[Any], Any], fault: str
+) -> None:
+    o = replace(leading(), cluster_state=leader().cluster_state)
+    control = await create_control(o)
+    await control._dcs.put(KEYS.cluster_state, control.cluster_state.to_json())
+    control._dcs.set_fault(DcsFault.REFUSED if fault == "unavailable" else DcsFault.NONE)
+    assert not (await send(control))[0]
+    assert (list(control._event_log.recent), control.cluster_state) == ([], o.cluster_state)
+
+
+@pytest.mark.parametrize(
+    "o",
+    [
+        observation(cluster_state=None),
+        replace(leader(), state_problem=ClusterStateProblem.FOREIGN),
+        replace(leader(), node="w", member=None),
+    ],
+)
+@in_simulated_time
+async def test_only_a_node_with_a_valid_cluster_state_changes_regions_or_members(o: Observation) -> None:
+    control = await create_control(o)
+    assert not (await control.change_region({"operation": "remove"}))[0]
+    assert not (await control.change_node({"operation": "reinit", "node": "n3"}))[0]
+
+
+@pytest.mark.parametrize("state", [None, DR])
+@in_simulated_time
+async def test_requests_that_concern_a_primary_are_refused_in_a_cluster_without_one(state: ClusterState | None) -> None:
+    o = observation(cluster_state=state, policy=Policy().with_changes({"promotion": "approved"}), suspected_since_ms=1)
+    control = await create_control(o)
+    results = [
+        await control.approve(),
+        await control.control_ramp({"action": "hold"}),
+        await control.schedule_switchover(PlannedSwitchover(None, 1)),
+        await control.switchover(None),
+        await control.dry_run_switchover(None),
+    ]
+    assert [(ok, bool(message)) for ok, message in results] == [(False, True)] * len(results)
+    assert (await control.set_policy({"paused": True}))[0] is (state is not None)
+
+
+@pytest.mark.parametrize(
+    ("state", "fault", "is_approved"),
+    [
+        (make_state(), DcsFault.NONE, True),
+        (make_state(), DcsFault.REFUSED, False),
+        (make_state().open_epoch(), DcsFault.NONE, False),
+    ],
+)
+@in_simulated_time
+async def test_only_a_failover_that_has_not_begun_is_approved(
+    state: ClusterState, fault: DcsFault, is_approved: bool
+) -> None:
+    o = observation(cluster_state=state, policy=Policy().with_changes({"promotion": "approved"}), suspected_since_ms=1)
+    control = await create_control(o)
+    control._dcs.set_fault(fault)
+    assert ((await control.approve())[0], bool(control._event_log.recent)) == (is_approved, is_approved)
+
+
+@pytest.mark.parametrize(("busy_samples", "is_refused", "duration_s"), [(0, False, 0), (10, False, 1), (11, True, 1)])
+@in_simulated_time
+async def test_unlogged_table_must_be_empty_at_some_moment_within_a_second(
+    busy_samples: int, is_refused: bool, duration_s: int
+) -> None:
+    checks = iter([UnloggedCheck(with_contents=("cart",))] * busy_samples)
+    features = FeatureHooks(check_unlogged=returning(lambda: next(checks, UnloggedCheck())))
+    control = await create_control(leading(), features)
+    assert ((await control.dry_run_switchover(None))[0], now_s()) == (not is_refused, pytest.approx(duration_s))
+
+
+@pytest.mark.parametrize(("to", "ready", "target"), [(None, "n2", "n2"), (None, "n3", "n3"), ("n2", "n3", None)])
+@in_simulated_time
+async def test_target_with_all_logical_slots_is_preferred_but_never_substituted(
+    to: str | None, ready: str, target: str | None
+) -> None:
+    features = FeatureHooks(list_slots_not_ready=returning(lambda node: [] if node == ready else ["feed"]))
+    control = await create_control(leading(), features)
+    await control.switchover(to)
+    assert control.cluster_state.switchover_target == target
+
+
+@pytest.mark.parametrize("error", [None, PostgresError("no space")])
+@in_simulated_time
+async def test_standby_answers_the_dry_run_of_its_own_reinitialization_only(error: HoldfastError | None) -> None:
+    control = await create_control(observation())
+    control.check_clone = returning(lambda: error)
+    body = {"operation": "reinit", "node": "n2", "dry_run": True}
+    results = [await control.change_node(body | change) for change in ({}, {"node": "n3"}, {"dry_run": False})]
+    assert [ok for ok, _ in results] == [error is None, False, False]
+
+
+@pytest.mark.parametrize(("conflicts", "is_changed"), [(9, True), (10, False)])
+@in_simulated_time
+async def test_policy_change_is_attempted_ten_times(conflicts: int, is_changed: bool) -> None:
+    control = await create_control(leading())
+    revisions = iter([None] * conflicts)
+    control._dcs.compare_and_swap = returning(lambda *_: next(revisions, 9))
+    assert ((await control.set_policy({"paused": True}))[0], control.policy().paused) == (is_changed, is_changed)
+
+
+@in_simulated_time
+async def test_cluster_is_not_paused_during_an_upgrade() -> None:
+    control = await create_control(replace(leading(), cluster_state=make_state().start_upgrade(99)))
+    assert [(await control.set_policy({"paused": paused}))[0] for paused in (True, False)] == [False, True]
+
+
+@in_simulated_time
+async def test_retention_is_newer_than_the_stored_one_even_if_the_clock_is_behind() -> None:
+    control = await create_control(leading())
+    await control._dcs.put(KEYS.backup_retention, b"{")
+    assert (await control.set_policy({"backup_retention_days": 9}))[0]
+    await control._dcs.put(KEYS.backup_retention, RetentionSetting(2**50, 3).to_json())
+    assert (await control.set_policy({"backup_retention_days": 9}))[0]
+    entry = await control._dcs.get(KEYS.backup_retention)
+    assert RetentionSetting.from_json(entry.value) == RetentionSetting(2**50 + 1, 9)
+
+
+@pytest.mark.parametrize("fault", ["", "unreadable", "conflict"])
+@in_simulated_time
+async def test_review_changes_the_record_of_every_sidecar_and_fails_if_one_remains(
+    monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr("holdfast.agent.operator_requests.time", fake(time=lambda: 7))
+    control = await create_control(leading())
+    query = QuarantinedQuery("q", "SELECT", (3, 4, 5), QuarantineState.REFUSED, "rule", 1, 1, 0)
+    for name in ("a", "b@q", "c@q", "q"):
+        value = b"{" if (name, fault) == ("b@q", "unreadable") else query.to_json()
+        await control._dcs.put(KEYS.quarantined_query(name), value)
+    if fault == "conflict":
+        control._dcs.compare_and_swap = returning(lambda *_: None)
+    ok, _ = await control.review_quarantined_query({"query": "q", "decision": "release"})
+    assert (ok, [event.epoch for event in control._event_log.recent]) == ((False, []) if fault else (True, [5]))
+    released = []
+    for entry in (await control._dcs.list(KEYS.quarantined_queries)).entries:
+        with contextlib.suppress(HoldfastError):
+            released.append(QuarantinedQuery.from_json(entry.value).at_ms == 7000)
+    assert released == {"": [False, *[True] * 3], "unreadable": [False, True, True], "conflict": [False] * 4}[fault]
