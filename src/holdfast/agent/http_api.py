@@ -321,7 +321,7 @@ class AgentApi:
                 return web.json_response({"ok": False, "message": NOT_READY_MESSAGE}, status=503)
             try:
                 body = json.loads(await request.text() or "{}")
-            except json.JSONDecodeError:
+            except ValueError:  # also invalid UTF-8
                 body = None
             if not isinstance(body, dict):
                 message = 'the body must be a JSON object, such as {"target": "n2"} or {}'

@@ -346,7 +346,7 @@ async def test_loss_that_arises_during_the_drain_aborts_the_switchover_unless_ac
 
 
 MALFORMED: dict[str, list[object]] = {
-    "/switchover": [b"{", [], {"to": "n2"}, {"target": 2}, {"force": "yes"}, {"at_ms": "soon"}, {"drain": 1}],
+    "/switchover": [b"{", b"\xff", [], {"to": "n2"}, {"target": 2}, {"force": "yes"}, {"at_ms": "soon"}, {"drain": 1}],
     "/membership": [
         {"operation": "grow", "node": "n4"},
         {"operation": "add"},
