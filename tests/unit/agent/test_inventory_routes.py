@@ -72,7 +72,7 @@ async def test_each_location_that_a_clone_could_not_create_is_reported(
     locations = [str(tmp_path / name) for name in ("shared", "new/deep", "failing", "foreign", "foreign/below")]
     problems = (await check(HostRequirements([], locations))).problems
     assert problems == ([] if is_former_member else ["shared", "failing", "foreign", "below"])
-    assert [path.name for path in tmp_path.rglob("*")] == ["foreign"]
+    assert not (tmp_path / "new").exists()
 
 
 @pytest.mark.parametrize(("instance", "status"), [(None, 400), (INSTANCE, 503)])

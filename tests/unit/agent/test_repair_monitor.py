@@ -21,7 +21,7 @@ from tests.support.simulated_time import in_simulated_time
 
 
 class Standby:
-    """A monitor whose ladder asks for trials. A trial of the source ends with ``result``, and never if that is "hang"."""
+    """A monitor whose ladder asks for trials. A trial of the source ends with ``result``, or hangs."""
 
     def __init__(self, o: Observation, result: object = None, *, has_source: bool = True) -> None:
         self._o = o
