@@ -28,6 +28,7 @@ from tests.support.agent.node import MemoryStateStore, StubServer
 from tests.support.ha import builders as b
 from tests.support.ha.builders import N1, N2, N3, TIMEOUTS, at, make_state, observation
 from tests.support.simulated_time import in_simulated_time
+from tests.unit.ha.test_region import SWITCHING
 
 OLD, NEW = N2.incarnation, "0000000f"
 PROMOTING = make_state().open_epoch().with_candidate(N2)
@@ -424,3 +425,46 @@ async def test_restored_entries_are_written_only_by_the_node_that_creates_the_cl
     node.server.system_identifier = None
     with pytest.raises(PostgresError):
         await node.execute(a.CreateClusterState())
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+@in_simulated_time
+async def test_promise_and_verification_are_stored_beside_the_incarnation(has_state: bool) -> None:
+    node = await Node.create(PROMOTING)
+    node.store.current = node.store.current if has_state else None
+    for action in (a.PersistVerification("7"), a.PersistPromisedEpoch(2), a.PersistStateVersion((2, 5))):
+        assert await node.execute(action)
+    expected = PersistentState("main", "id", 2, None, 5)
+    assert node.store.current == (
+        replace(expected, incarnation=OLD, verified_postmaster="7") if has_state else expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("state", "blocker", "may_demote", "kinds"),
+    [
+        (make_state(), "slots", False, []),
+        (make_state().with_switchover_target("n3"), None, True, []),
+        (make_state().with_switchover_target("n3"), "slots", False, ["switchover.aborted"]),
+        (SWITCHING, "slots", False, ["region.switchover_aborted"]),
+    ],
+)
+@in_simulated_time
+async def test_stopped_primary_may_be_demoted_only_if_nothing_would_be_lost(
+    state: ClusterState, blocker: str | None, may_demote: bool, kinds: list[str]
+) -> None:
+    node = await Node.create(state)
+    node.executor._find_demotion_blocker = returning(lambda: blocker)
+    await node.executor.execute(a.ReadEndOfWal(), "rule", observation(N1, cluster_state=state))
+    await asyncio.sleep(1)
+    assert (node.observer.may_demote, node.kinds) == (may_demote, kinds)
+
+
+@in_simulated_time
+async def test_only_a_known_primary_is_the_source_of_a_clone() -> None:
+    node = await Node.create()
+    states = (None, make_state().open_epoch(), make_state())
+    sources = [node.executor.find_source(o) for o in (None, *(observation(cluster_state=state) for state in states))]
+    assert [source and source.node for source in sources] == [None, None, None, "n1"]
+    await node.execute(a.WriteBarrier(1))
+    assert node.kinds == [], "a restart of the primary is no promotion"

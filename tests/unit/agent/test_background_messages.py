@@ -23,6 +23,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.session import NotAcceptingError
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.shared_value import SharedValue
+from holdfast.system.waiting import WaitClock
 from tests.support.agent.context import FakeAgent, fake, now_s, returning, running_all
 from tests.support.ha.builders import N1, report
 from tests.support.simulated_time import in_simulated_time
@@ -200,3 +201,21 @@ async def test_scrape_waits_briefly_for_the_metrics_of_the_child_and_omits_outda
         (b"", 0),
     ]
     assert await scrape(90, is_alive=False) == (b"", 0)
+
+
+@pytest.mark.parametrize(("age_s", "pauses"), [(4.75, 0), (5, 3)])
+@in_simulated_time
+async def test_child_pauses_while_its_agent_is_stalled_and_keeps_its_heartbeat(
+    monkeypatch: pytest.MonkeyPatch, age_s: float, pauses: int
+) -> None:
+    heartbeats_ms: list[int] = []
+
+    def block(clock: WaitClock, duration_s: float) -> None:
+        heartbeats_ms.append(link.report.read()[1])
+        if len(heartbeats_ms) == 3:
+            link.shared.publish(replace(link.state, epoch=2), monotonic_ms())
+
+    monkeypatch.setattr(WaitClock, "block", block)
+    link = Link()
+    await asyncio.sleep(age_s)
+    assert (link.child.epoch, heartbeats_ms) == (2 if pauses else 1, [5000] * pauses)

@@ -128,7 +128,7 @@ class Server:
             read_completed_writes=lambda: 1,
             read_timeslice_counts=dict,
             read_postmaster_runnable_ms=lambda: None,
-            measure_cpu_wait_s=lambda elapsed_s: 0,
+            measure_cpu_wait_s=lambda elapsed_s: 0.375 * elapsed_s,
         )
         self.monitor = HealthMonitor(server, TIMEOUTS, lambda: self.serves_writes, lambda: 1)
         self.monitor.observe(view)
@@ -201,3 +201,17 @@ async def test_evidence_of_a_standby_ages_unless_a_sample_or_an_idle_poll_renews
         monkeypatch.setattr(pacing, "is_idle", lambda is_idle=is_idle: is_idle)
         server.monitor.observe(replace(standby(1, lsn), last_receive_age_ms=7))
         assert read_ages_ms() == ages_ms
+
+
+@pytest.mark.parametrize(("is_idle", "waits_s"), [(False, [0.09375] * 4), (True, [0, 0, 0.125, 0.25])])
+@in_simulated_time
+async def test_cpu_wait_in_the_long_sample_of_an_idle_agent_counts_as_recent(
+    monkeypatch: pytest.MonkeyPatch, is_idle: bool, waits_s: list[float]
+) -> None:
+    monkeypatch.setattr(pacing, "is_idle", lambda: is_idle)
+    monitor = Server(standby(1, 100)).monitor
+    samples: list[tuple[float, float]] = []
+    monitor._slowdown = fake(observe=lambda step_s, wait_s: samples.append((step_s, wait_s)))
+    async with running_all(monitor.run()):
+        await asyncio.sleep(2.1)
+    assert samples == [(0.25, wait_s) for wait_s in waits_s] * 2

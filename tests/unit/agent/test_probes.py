@@ -269,3 +269,14 @@ async def test_starting_peer_is_asked_for_a_stream_each_time() -> None:
         with pytest.raises(OSError, match="503"):
             await client.fetch_report(URL)
     assert stream_requests_ms == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_refusal"), [(aiohttp.ClientConnectorError, True), (aiohttp.ClientSSLError, False)]
+)
+@in_simulated_time
+async def test_failed_tls_handshake_is_not_taken_for_a_stopped_agent(kind: Any, is_refusal: bool) -> None:
+    client, _ = create_client(kind(fake(host="n1", port=8008, ssl=True), ConnectionRefusedError()))
+    with pytest.raises(OSError) as raised:  # noqa: PT011
+        await client.fetch_report(URL)
+    assert raised.type is (ConnectionRefusedError if is_refusal else OSError)

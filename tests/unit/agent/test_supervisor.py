@@ -87,11 +87,12 @@ def test_agent_is_restarted_after_growing_pauses_and_only_a_stop_ends_the_server
     ("numbers", "is_stopping"),
     [([], False), ([signal.SIGHUP], False), ([signal.SIGINT], True), ([signal.SIGTERM, signal.SIGHUP], True)],
 )
+@pytest.mark.parametrize("status", [0, 3])
 def test_signals_are_passed_on_until_the_agent_has_exited(
-    monkeypatch: pytest.MonkeyPatch, numbers: list[int], is_stopping: bool
+    monkeypatch: pytest.MonkeyPatch, numbers: list[int], is_stopping: bool, status: int
 ) -> None:
     received = iter([signal.SIGCHLD, *numbers, signal.SIGCHLD])  # the first is that of a stopped process
-    results = iter([(0, 0), (77, 3 << 8)])
+    results = iter([(0, 0), (77, status << 8)])
     sent: list[tuple[int, int]] = []
     monkeypatch.setattr("signal.sigwait", lambda signals: next(received))
     monkeypatch.setattr(
@@ -99,7 +100,7 @@ def test_signals_are_passed_on_until_the_agent_has_exited(
     )
     monkeypatch.setattr("os.waitpid", lambda pid, options: next(results))
     monkeypatch.setattr("os.kill", lambda pid, number: sent.append((pid, number)))
-    assert supervisor._run_agent(["agent", "run"]) == (3, is_stopping)
+    assert supervisor._run_agent(["agent", "run"]) == (status, is_stopping)
     assert sent == [(77, number) for number in numbers]
 
 
