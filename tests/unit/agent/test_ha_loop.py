@@ -49,7 +49,6 @@ class Node:
             self.server, context.dcs, fake(), fake(), self.store, context.event_log, ids, self.features
         )
         self.agent = Agent(context.settings.model_copy(update={"timeouts": timeouts}), dependencies, bootstrap=True)
-        self.agent._health_monitor.get_health = lambda: None  # type: ignore[method-assign,assignment,return-value]
 
     def show(self, o: Observation) -> Agent:
         agent = self.agent
@@ -423,3 +422,37 @@ async def test_shutdown_of_the_primary_waits_a_limited_time_for_the_dcs(
     async with running_all(iterate(node, o)):
         await node.show(o).switch_over_for_shutdown(force=False)
     assert duration_s <= now_s() <= 1.1 * duration_s
+
+
+@in_simulated_time
+async def test_rejoining_is_recorded_once_for_each_stream_and_not_after_a_slow_response() -> None:
+    node = Node(N2)
+    node.agent._observer = fake(has_resumed_streaming=True)
+    counts = []
+    for server in (b.STOPPED, STANDBY.server, STANDBY.server, UNRESPONSIVE, STANDBY.server, b.STOPPED, STANDBY.server):
+        o = replace(STANDBY, server=server)
+        node.agent._record_decision(decide(o), o)
+        counts.append(len(node.context.list_events("node.rejoined")))
+    assert counts == [0, 1, 1, 1, 1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "system_identifier", "is_needed"), [(None, "sys", True), (None, None, False), (NEW, "sys", False)]
+)
+@in_simulated_time
+async def test_only_a_data_directory_without_an_incarnation_needs_one(
+    incarnation: str | None, system_identifier: str | None, is_needed: bool
+) -> None:
+    node = Node()
+    await node.store.set_incarnation(incarnation)
+    node.server.system_identifier = system_identifier
+    assert node.agent._needs_incarnation() is is_needed
+
+
+@pytest.mark.parametrize(("problem", "alarm"), [(None, None), (ClusterStateProblem.FOREIGN, "earlier")])
+@in_simulated_time
+async def test_alarm_ends_with_the_problem(problem: ClusterStateProblem | None, alarm: str | None) -> None:
+    agent = Node(N2).agent
+    agent._executor.alarm = "earlier"
+    await agent._execute_decision(decide(STANDBY), replace(STANDBY, state_problem=problem))
+    assert agent._executor.alarm == alarm

@@ -109,7 +109,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
 async def test_isolation_tightens_when_the_node_leaves_the_quorum_and_ends_when_it_rejoins(host: Host) -> None:
     node = await host.start()
     record = IsolationRecord(2, ("pg_hba", "nftables"))
-    steps = [
+    steps: list[tuple[Observation, set[str], IsolationRecord | None]] = [
         (LEADING, set(), None),
         (IN_QUORUM, {"pg_hba"}, record),
         (REMOVED, BOTH, record),

@@ -11,7 +11,7 @@ from holdfast.core.model.cluster_state import EpochPhase, NodeRecord, NodeState
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.repair import Symptom
-from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, PeerState
 from holdfast.ha.repair_ladder import RepairEvidence
@@ -393,3 +393,19 @@ def test_only_streaming_standbys_offer_free_space(
     result = following(server=replace(standby(1, 100), streaming=is_streaming), peers=peers, health="n2")
     compared: object = Observer("n2", TIMEOUTS)._standby_has_free_space(result, N1)
     assert compared == ("n1", expected)
+
+
+def test_member_needs_an_incarnation_and_a_data_directory() -> None:
+    polls = (
+        following(),
+        following(server=ABSENT_SERVER),
+        following(persistent_state=replace(PERSISTED, incarnation=None)),
+    )
+    assert [Observer("n1", TIMEOUTS).observe(result).member for result in polls] == [N1, None, None]
+
+
+def test_membership_is_that_of_the_newest_trusted_state_or_else_the_stored_one() -> None:
+    observer, first, second = Observer("n2", TIMEOUTS), make_state(), make_state().open_epoch()
+    saved = replace(PERSISTED, membership=first.membership)
+    polls = [following(cluster_state=state, persistent_state=saved) for state in (None, first, second, first, None)]
+    assert [observer.observe(result).membership for result in polls] == [first.membership] * 2 + [second.membership] * 3

@@ -680,3 +680,35 @@ async def test_review_changes_the_record_of_every_sidecar_and_fails_if_one_remai
         with contextlib.suppress(HoldfastError):
             released.append(QuarantinedQuery.from_json(entry.value).at_ms == 7000)
     assert released == {"": [False, *[True] * 3], "unreadable": [False, True, True], "conflict": [False] * 4}[fault]
+
+
+@pytest.mark.parametrize(
+    ("options", "kind"),
+    [
+        ({}, "switchover.started"),
+        ({"upgrade_to": 99}, "upgrade.started"),
+        ({"region": leader().region}, "region.switchover_started"),
+    ],
+)
+@in_simulated_time
+async def test_each_kind_of_switchover_has_its_event(options: dict[str, object], kind: str) -> None:
+    control = await create_control(leader() if "region" in options else leading())
+    assert (await control.switchover(None, lambda o, to: ("n1", ""), **options))[0]
+    assert [event.kind for event in control._event_log.recent] == [kind]
+
+
+@in_simulated_time
+async def test_dry_run_and_refusal_change_no_region() -> None:
+    control = await create_control(leader())
+    assert (await control.change_region({"operation": "remove", "dry_run": True}))[0]
+    assert control.cluster_state == leader().cluster_state
+    control = await create_control(leading())
+    assert not (await control.change_region({"operation": "switchover"}))[0]
+    assert control.cluster_state == leading().cluster_state
+
+
+@in_simulated_time
+async def test_cancelled_schedule_is_gone_before_the_watch_shows_it() -> None:
+    control = await create_control(leading())
+    control._dcs_cache.scheduled_switchover = PlannedSwitchover(None, 1)
+    assert [(await control.cancel_scheduled_switchover())[0] for _ in range(2)] == [True, False]
