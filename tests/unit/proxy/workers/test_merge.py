@@ -4,12 +4,14 @@ import json
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
+import pytest
+
 from holdfast.api.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.workers.service_status import _find_longest_lapse_ms
-from holdfast.proxy.workers.show_merge import merge_rows
+from holdfast.proxy.workers.show_merge import extract_totals, merge_rows
 from holdfast.proxy.workers.status_merge import (
     _CUMULATIVE,
     _IDENTITIES,
@@ -47,9 +49,55 @@ def test_items_are_combined_by_their_identity() -> None:
     }
 
 
-def test_average_durations_are_weighted_by_the_rates() -> None:
-    merged = merge_rows("stats_averages", [[("app", 3, 1, 1, 1, 100, 10, 1)], [("app", 1, 1, 1, 1, 500, 30, 1)]])
-    assert merged == [["app", 4, 2, 2, 2, 200, 20, 2]]
+def test_numbers_of_the_workers_are_combined_by_their_meaning() -> None:
+    def describe(percent: int, limit: int, is_tracing: bool) -> dict[str, Any]:
+        pool = {"user": "u", "database": "d", "class": "c", "use_percent": percent}
+        return {
+            "version": str(limit),
+            "open_files": {"limit": limit},
+            "pools": {"write": [pool, pool | {"use_percent": 1}]},
+            "admission": {"write": {"ramp": {"limit": limit}}},
+            "tracing": {"enabled": is_tracing},
+        }
+
+    expected = describe(100, 9, True) | {"admission": {"write": {"ramp": {"limit": 4}}}}
+    expected["pools"]["write"][1]["use_percent"] = 2
+    assert merge_status([describe(60, 9, False), describe(70, 4, True)]) == expected
+
+
+@pytest.mark.parametrize(
+    ("table", "first", "second", "expected"),
+    [
+        ("clients", [("C", 1)], [("C", 1)], [("C", 1), ("C", 1)]),
+        ("users", [("a", "x")], [("a", "y"), ("b", "z")], [("a", "x"), ("b", "z")]),
+        ("lists", [("users", 2), ("used", 2)], [("users", 3), ("used", 3)], [("users", 3), ("used", 5)]),
+        ("databases", [("d", *[1] * 12)], [("d", *[2] * 12)], [("d", *[1] * 9, 3, 1, 1)]),
+        (
+            "pools",
+            [("d", "a", *[1] * 11, 1, 900, "session")],
+            [("d", "a", *[2] * 11, 2, 100, "session"), ("d", "b", *[4] * 13, "session")],
+            [("d", "a", *[3] * 11, 2, 100, "session"), ("d", "b", *[4] * 13, "session")],
+        ),
+        (
+            "stats_averages",
+            [("d", 3, 1, 1, 1, 90, 10, 1)],
+            [("d", 1, 1, 1, 1, 50, 30, 1)],
+            [("d", 4, 2, 2, 2, 80, 20, 2)],
+        ),
+        ("stats_averages", [("d", 0, 0, 0, 0, 7, 1, 0)], [("d", 0, 0, 0, 0, 2, 3, 0)], [("d", 0, 0, 0, 0, 7, 3, 0)]),
+        ("stats", [("d", *[1] * 14)], [("d", *[3] * 14)], [("d", *[4] * 11, 2, 2, 4)]),
+        ("totals", [("t", 1)] * 14, [("t", 3)] * 14, [("t", value) for value in (*[4] * 11, 2, 2, 4)]),
+    ],
+)
+def test_rows_of_the_workers_are_combined(table: str, first: Any, second: Any, expected: Any) -> None:
+    assert [tuple(row) for row in merge_rows(table, [first, second])] == expected
+
+
+def test_exited_worker_remains_in_the_totals_but_in_no_average() -> None:
+    assert extract_totals("stats", [("d", *[1] * 14)]) == [("d", *[1] * 7, *[0] * 7)]
+    assert extract_totals("totals", [("total_a", 1), ("avg_a", 1)]) == [("total_a", 1), ("avg_a", 0)]
+    for table in ("clients", "stats_averages", "users"):
+        assert extract_totals(table, [("d", 1)]) == []
 
 
 def assert_declared_keys(value: Any, kind: Any) -> None:

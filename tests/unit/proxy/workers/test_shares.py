@@ -79,3 +79,25 @@ def test_bucket_holds_one_second_of_tokens_and_at_least_one() -> None:
     ledger = RateLedger()
     assert [ledger.reserve("fast", 4, 2, 100) for _ in range(4)] == [0, 0, 0.5, 1]
     assert [ledger.reserve("slow", 0.25, 1, 100) for _ in range(3)] == [0, 4, 8]
+
+
+def test_only_full_buckets_are_discarded() -> None:
+    ledger = RateLedger()
+    ledger.reserve("slow", 0.25, 1, 100)
+    for key in range(999):
+        ledger.reserve(key, 1, 1, 100)
+    assert ledger.reserve("new", 1, 1, 101) == 0
+    assert list(ledger._full_at_s) == ["slow", "new"]
+    assert ledger.reserve("slow", 0.25, 1, 101) == 3
+
+
+def test_only_unit_is_kept_for_one_turn_and_then_goes_to_the_longest_waiter() -> None:
+    ledger = ShareLedger(3)
+
+    def report(number: int, held: int, now_s: float, wanted: int = 1) -> int:
+        return ledger.report(number, {"key": LimitUsage(1, held, wanted, 1)}, now_s)["key"]
+
+    assert [report(1, 0, 0), report(3, 0, 0), report(2, 0, 0)] == [1, 0, 0]
+    assert [report(1, 1, 0.9 * TURN_S), report(1, 1, TURN_S), report(1, 0, TURN_S)] == [1, 0, 0]
+    assert [report(3, 0, TURN_S), report(2, 0, TURN_S)] == [0, 1]
+    assert report(2, 1, TURN_S, wanted=0) == 0
