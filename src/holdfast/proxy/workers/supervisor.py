@@ -172,16 +172,16 @@ class _WorkerSupervisor:
             with worker_end:
                 run = partial(run_worker, slot.number, self._console.state, self._resources, worker_end)
                 pid = slot.pid = fork_child(run, [sock.fileno() for sock in (worker_end, *self._client_sockets)])
+            slot.has_reported_problem = False
             channel = slot.channel = Channel(own_end, self._build_handlers(slot))
         await channel.run()
         await schedule.yield_now()  # lets the handlers of its last messages run
-        has_problem = not slot.has_started and slot.problem
         self._retire(slot)
         wait = Wait(None, poll_s=WorkerTimeouts.min_share_interval_s)
         while not (result := os.waitpid(pid, os.WNOHANG))[0]:  # noqa: ASYNC222 - it is exiting
             await wait.pause()
         slot.pid = None
-        if not has_problem:
+        if not slot.has_reported_problem:
             code = os.waitstatus_to_exitcode(result[1])
             slot.problem = f"was terminated by signal {-code}" if code < 0 else f"exited with status {code}"
 
@@ -215,6 +215,7 @@ class _WorkerSupervisor:
                 self._started.set()
             return
         slot.problem = f"could not start: {error}"
+        slot.has_reported_problem = True
         if not self._started.is_set():
             self._fail_startup(error)
 

@@ -22,6 +22,8 @@ class WorkerSlot:
     restarts: int = 0
     problem: str = ""
     """The reason why the previous process ended."""
+    has_reported_problem: bool = False
+    """True if the latest process has reported why it cannot start, which says more than its exit status."""
 
 
 def call_workers(slots: Iterable[WorkerSlot], method: str, *arguments: object) -> dict[int, asyncio.Future[Any]]:

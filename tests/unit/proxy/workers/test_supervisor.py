@@ -55,7 +55,8 @@ class Service:
         monkeypatch.setattr(supervisor, "fork_child", self._fork)
         monkeypatch.setattr(supervisor, "Channel", self._connect)
         monkeypatch.setattr(supervisor, "create_status_server", lambda *arguments: self.server)
-        monkeypatch.setattr(socket, "socketpair", lambda ends=(Mock(), MagicMock()): ends)
+        ends = Mock(), MagicMock()
+        monkeypatch.setattr(socket, "socketpair", lambda: ends)
         monkeypatch.setattr(sim.loop, "add_signal_handler", self.signals.__setitem__)
         monkeypatch.setattr(daemon, "handle_sighup", lambda handler: self.signals.update({signal.SIGHUP: handler}))
         for name in ("notify_ready", "notify_stopping", "store_sockets", "set_status", "set_watchdog"):
@@ -182,8 +183,7 @@ def test_lost_worker_is_replaced_at_most_once_a_second(service: Service) -> None
 
     service.can_fork = True
     service.sim.advance(1)
-    service.call(5, "started", None)
-    service.processes[4].exit()
+    service.processes[4].exit()  # before it has started
     service.sim.advance(0)
     assert slot.problem.split()[-2:] == ["status", "0"]
     assert service.processes[0].calls == []
