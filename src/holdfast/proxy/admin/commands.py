@@ -78,9 +78,9 @@ def _parse_command(statement: Statement) -> ConsoleCommand:
     except UnicodeDecodeError:
         raise ConsoleError("22021", "the command is not valid UTF-8") from None
     match = _COMMAND.match(text)
-    verb = match["verb"].lower() if match is not None else ""
-    if match is None or not verb:
+    if match is None:
         raise _build_syntax_error(text)
+    verb = match["verb"].lower()
     if verb in _UNSUPPORTED_HINTS:
         raise ConsoleError("0A000", f"{verb.upper()} is not supported", _UNSUPPORTED_HINTS[verb])
     rest = match["rest"]
