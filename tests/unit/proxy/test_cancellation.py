@@ -1,9 +1,21 @@
 """The decision whether a cancel request for a possible commit is sent."""
 
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
-from holdfast.core.model.backend_waits import classify_wait
+from holdfast.core.model.backend_waits import BackendWait, BackendWaits, classify_wait
+from holdfast.proxy import cancellation
 from holdfast.proxy.cancellation import decide_cancel
+from holdfast.proxy.pool.server_connection import ServerUnavailableError
+from tests.support.proxy.simulated_proxy import FLUSH, SimulatedProxy, extended, sim
+
+__all__ = ["sim"]
+
+INSERT = "insert into t values (1)"
 
 RUNNING = ("", "")
 LOCK = ("Lock", "transactionid")
@@ -23,8 +35,65 @@ STANDBYS = ("IPC", "SyncRep")
         ([("LWLock", "WALWrite")] * 10, None),
         ([RUNNING, STANDBYS], None),
         ([STANDBYS, LOCK], True),
+        ([STANDBYS] * 3, None),
         ([STANDBYS] * 4, False),
     ],
 )
 def test_request_is_sent_only_before_the_commit_record(events: list[tuple[str, str]], expected: bool | None) -> None:
     assert decide_cancel([classify_wait(*event) for event in events]) is expected
+
+
+@pytest.mark.parametrize(
+    ("sql", "agent", "server", "is_sent", "delay_ms"),
+    [
+        (INSERT, BackendWait.BLOCKED, None, True, 0),
+        (INSERT, BackendWait.OTHER, None, True, 50),
+        (INSERT, BackendWait.REPLICATION, None, False, 150),
+        (INSERT, BackendWait.WAL, None, False, 2050),
+        (INSERT, None, (b"client backend", b"Lock", b"tuple"), True, 1000),
+        (INSERT, None, (b"client backend", None, None), True, 1050),
+        (INSERT, None, (b"client backend", b"IPC", b"SyncRep"), False, 1150),
+        (INSERT, None, (None, None, None), False, 1000),
+        (INSERT, None, None, False, 1000),
+        ("select 1", None, None, True, 1000),
+        ("select 1 /* open batch */", None, None, False, 1000),
+        ("begin; select 1", None, None, True, 0),
+    ],
+)
+def test_backend_is_asked_through_its_agent_or_else_its_server(
+    sim: SimulatedProxy,
+    monkeypatch: pytest.MonkeyPatch,
+    sql: str,
+    agent: BackendWait | None,
+    server: tuple[bytes | None, ...] | None,
+    is_sent: bool,
+    delay_ms: int,
+) -> None:
+    async def fetch(*arguments: object, rates_token: bool) -> bytes:
+        if agent is None:
+            await asyncio.Event().wait()
+        return BackendWaits.model_validate({"waits": {101: agent}}).model_dump_json().encode()
+
+    async def send(endpoint: object, connection: object, approve: Callable[[], Awaitable[bool]]) -> bool:
+        return await approve()
+
+    *earlier, statement = sql.split("; ")
+    client = sim.connect()
+    client.ask_each("show a", *earlier)
+    sim.n1.delays_s[statement] = 2.025
+    client.send(extended(statement) + FLUSH if "open batch" in sql else statement)
+    sim.advance(0.01)
+    connection = client.backend.connection
+    observer = Mock(query=AsyncMock(return_value=[server]))
+    log_in = AsyncMock(return_value=observer, side_effect=None if server else ServerUnavailableError("refused"))
+    monkeypatch.setattr(cancellation, "log_in", log_in)
+    monkeypatch.setattr(type(sim.endpoint), "cancel", send)
+    monkeypatch.setattr(sim.proxy.routing.agents, "fetch", fetch)
+    started_s = time.monotonic()
+    sim.run(sim.proxy._cancel(client.session.process_id, client.session.cancel_key))
+    assert (sim.endpoint.counters.cancels, (time.monotonic() - started_s) * 1000) == (
+        is_sent,
+        pytest.approx(delay_ms, abs=6),
+    )
+    assert (connection.pending_cancels, connection.has_unconfirmed_cancel) == (0, False)
+    assert (connection.cancelled_s == time.monotonic(), observer.close.called) == (is_sent, server is not None)
