@@ -75,6 +75,10 @@ def show(sim: SimulatedProxy, table: str, *columns: str) -> list[tuple[Any, ...]
     return [tuple(row[name] for name in columns or names) for row in rows]
 
 
+def bind_formats(*formats: int) -> bytes:
+    return m.message(m.BIND, bytes(6) + struct.pack(f"!{len(formats) + 1}H", len(formats), *formats))
+
+
 def test_commands_are_parsed_as_in_pgbouncer() -> None:
     valid = {
         b"Show /* comment */ POOLS ": ("show", "pools"),
@@ -134,6 +138,14 @@ def test_console_follows_the_protocol_of_postgresql(sim: SimulatedProxy) -> None
         (b"Q\x7f\0\0\0", "08P01 X"),
     ):
         assert console.ask(request) == expected, request
+
+
+def test_result_formats_must_match_the_columns(sim: SimulatedProxy) -> None:
+    console = Console(sim)
+    assert console.ask(parse("show mem")) == "1"
+    for count in range(7):
+        expected = "2 D C I" if count in (0, 1, 5) else "08P01 I"
+        assert console.ask(bind_formats(*[0] * count) + EXECUTE + SYNC) == expected
 
 
 def test_only_administrators_change_anything(sim: SimulatedProxy) -> None:

@@ -235,7 +235,13 @@ class ConsoleSession:
             raise ConsoleError(
                 "26000", f'prepared statement "{bind.statement.decode(errors="replace")}" does not exist'
             )
-        self._portals[bind.portal] = self._prepared[bind.statement], _parse_result_formats(body)
+        sql = self._prepared[bind.statement]
+        formats = bind.result_formats
+        columns = next(map(_get_columns, parse_commands(sql)), None)
+        if columns is not None and len(formats) not in (0, 1, len(columns)):
+            text = f"bind message has {len(formats)} result formats but query has {len(columns)} columns"
+            raise ConsoleError("08P01", text)
+        self._portals[bind.portal] = sql, formats
         self._client.write(m.message(m.BIND_COMPLETE))
 
     async def _handle_describe(self, body: bytes) -> None:
@@ -324,12 +330,3 @@ def _encode_notices(texts: list[str]) -> bytes:
 
 def _build_command_complete(tag: str) -> bytes:
     return m.message(m.COMMAND_COMPLETE, tag.encode() + b"\0")
-
-
-def _parse_result_formats(bind: bytes) -> tuple[int, ...]:
-    """Return the result format codes of a Bind message that has no parameters."""
-    _, offset = m.read_strings(bind, 2)
-    (format_count,) = struct.unpack_from("!H", bind, offset)
-    offset += 2 + 2 * format_count + 2
-    (count,) = struct.unpack_from("!H", bind, offset)
-    return struct.unpack_from(f"!{count}H", bind, offset + 2)
