@@ -6,6 +6,7 @@ from typing import Any, cast
 
 from holdfast.proxy.net.channel import Channel, ChannelClosedError
 from holdfast.proxy.workers.worker_set import WorkerSlot
+from holdfast_lab.sim.loop import resolve_future
 
 
 class ScriptedChannel:
@@ -25,7 +26,7 @@ class ScriptedChannel:
         result = answer(*arguments) if callable(answer) else answer
         loop = asyncio.get_running_loop()
         future = loop.create_future()
-        loop.call_later(self.delay_s, lambda: future.done() or future.set_result(result))
+        loop.call_later(self.delay_s, resolve_future, future, result)
         self._futures.append(future)
         return future
 

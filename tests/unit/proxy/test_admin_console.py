@@ -123,6 +123,7 @@ def test_console_follows_the_protocol_of_postgresql(sim: SimulatedProxy) -> None
         ("set listen_port = 1", "55P02 I"),
         ("set default_pool_size = 0", "22023 I"),
         ("set default_pool_size = x", "22023 I"),
+        ("set default_pool_size = 5", "C I"),
         ("disable pgbouncer", "55000 I"),
         ("enable a; disable a; disable a; resume a", "C N C C 55000 I"),
         ("reload", "F0000 I"),
@@ -192,12 +193,12 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
     pause = asyncio.create_task(sim.proxy.admin_console.commands.pause("app"))
     sim.advance(0)
     waiting.send("select 1")
-    sim.advance(2.2500005)
+    sim.advance(3.2500005)
     sim.proxy.databases.get(POOLED).is_disabled = True
     assert not pause.done()
 
     assert show(sim, "pools") == [
-        ("app", "app", 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 250_000, "session"),
+        ("app", "app", 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 3, 250_000, "session"),
         (POOLED, "app", 1, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, "transaction"),
         ("pgbouncer", "pgbouncer", *[0] * 13, "statement"),
     ]
@@ -210,7 +211,7 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
     columns = "application_name", "state", "wait", "wait_us", "close_needed", "remote_pid"
     assert sorted(show(sim, "active_sockets", *columns)) == [
         ("", "cl_active", 0, 0, 0, 0),
-        ("late", "cl_waiting", 2, 250_000, 0, 0),
+        ("late", "cl_waiting", 3, 250_000, 0, 0),
         ("shop", "cl_active", 0, 0, 0, 0),
         ("shop", "sv_active", 0, 0, 0, 101),
     ]
@@ -225,10 +226,11 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
     ]
 
     busy.backend.connection.pending_cancels = 2
+    pooled.ask("begin")
     next(iter(sim.endpoint.pools)).open_count += 1
     columns = "cl_active_cancel_req", "sv_active", "sv_being_canceled", "sv_login"
-    assert show(sim, "pools", *columns)[:2] == [(2, 0, 1, 0), (0, 0, 0, 1)]
-    assert show(sim, "servers", "state") == [("being_canceled",), ("idle",)]
+    assert show(sim, "pools", *columns)[:2] == [(2, 0, 1, 0), (0, 1, 0, 1)]
+    assert show(sim, "servers", "state") == [("being_canceled",), ("active",)]
 
 
 def test_averages_cover_the_last_complete_minute(sim: SimulatedProxy) -> None:
@@ -270,3 +272,13 @@ def test_binary_results_have_the_formats_of_postgresql() -> None:
     assert list(row) == [b"a", b"\xff" * 8, None]
     field = b"version\0" + struct.pack("!IHIhih", 0, 0, 25, -1, -1, 0)
     assert row_description(TABLES["version"]) == m.message(m.ROW_DESCRIPTION, b"\0\1" + field)
+
+
+def test_tables_describe_the_process(sim: SimulatedProxy) -> None:
+    listener = Mock(sockets=[Mock(fileno=lambda: 9, getsockname=lambda: ("::1", 6432, 0, 0))])
+    sim.proxy.ports.listeners.append(listener)
+    assert show(sim, "fds") == [(9, "pooler", None, None, "::1", 6432, 0, 0, *[None] * 7)]
+    ((_, size, used, free, total),) = show(sim, "mem")
+    assert (free, total) == (0, size * used)
+    assert Console(sim).ask("set default_pool_size = 5") == "C I"
+    assert {("default_pool_size", "5", "20", "yes"), ("min_pool_size", "0", "0", "no")} <= set(show(sim, "config"))

@@ -9,10 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.proxy_backends import ProxyBackends
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy import backend_reports, run
+from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.garbage_collection import collect_garbage_when_idle
 from holdfast.proxy.idle import detect_idleness
 from holdfast.proxy.net.limits import PARAMETER_CACHE_MAX, PROCESS_ID_BASE
@@ -148,3 +150,18 @@ def test_parameters_that_were_stored_longest_ago_are_evicted(sim: SimulatedProxy
 def test_cancel_keys_are_outside_the_range_of_pids_and_as_long_as_the_protocol_allows(sim: SimulatedProxy) -> None:
     keys = [sim.proxy.issue_cancel_key(StartupMessage(minor, {}, ())) for minor in (0, 1, 2, 3)]
     assert [(pid - PROCESS_ID_BASE, len(secret)) for pid, secret in keys] == [(1, 4), (2, 4), (3, 32), (4, 32)]
+
+
+@pytest.mark.parametrize(("statement", "duration_s"), [("select 1", 0), ("begin", 20)])
+def test_drain_waits_for_transactions_until_the_shutdown_timeout(
+    sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch, statement: str, duration_s: int
+) -> None:
+    monkeypatch.setattr(ProxyClient, "_close_if_delivered", ProxyClient.close)
+    monkeypatch.setattr(ProxyTimeouts, "drain_poll_interval_ms", 100)
+    client = sim.connect()
+    sim.proxy.clients.add(client.protocol)
+    client.ask(statement)
+    started_s = time.monotonic()
+    sim.run(sim.proxy.drain_until(asyncio.Event()))
+    assert duration_s <= time.monotonic() - started_s < duration_s + 0.11
+    assert (bool(sim.proxy.clients), sim.proxy.is_healthy()) == (statement == "begin", False)

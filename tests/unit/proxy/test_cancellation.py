@@ -8,8 +8,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.core.model.backend_waits import BackendWait, BackendWaits, classify_wait
+from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.proxy import cancellation
-from holdfast.proxy.cancellation import decide_cancel
+from holdfast.proxy.cancellation import BackendWaitSampler, decide_cancel
 from holdfast.proxy.pool.server_connection import ServerUnavailableError
 from tests.support.proxy.simulated_proxy import FLUSH, SimulatedProxy, extended, sim
 
@@ -54,9 +55,11 @@ def test_request_is_sent_only_before_the_commit_record(events: list[tuple[str, s
         (INSERT, None, (b"client backend", None, None), True, 1050),
         (INSERT, None, (b"client backend", b"IPC", b"SyncRep"), False, 1150),
         (INSERT, None, (None, None, None), False, 1000),
-        (INSERT, None, None, False, 1000),
+        (INSERT, None, ServerUnavailableError("refused"), False, 1000),
+        (INSERT, None, ProtocolViolationError("invalid"), False, 1000),
+        (INSERT, None, TimeoutError(), False, 1000),
         ("select 1", None, None, True, 1000),
-        ("select 1 /* open batch */", None, None, False, 1000),
+        ("select 1 /* open batch */", None, TimeoutError(), False, 1000),
         ("begin; select 1", None, None, True, 0),
     ],
 )
@@ -65,7 +68,7 @@ def test_backend_is_asked_through_its_agent_or_else_its_server(
     monkeypatch: pytest.MonkeyPatch,
     sql: str,
     agent: BackendWait | None,
-    server: tuple[bytes | None, ...] | None,
+    server: tuple[bytes | None, ...] | Exception | None,
     is_sent: bool,
     delay_ms: int,
 ) -> None:
@@ -85,7 +88,7 @@ def test_backend_is_asked_through_its_agent_or_else_its_server(
     sim.advance(0.01)
     connection = client.backend.connection
     observer = Mock(query=AsyncMock(return_value=[server]))
-    log_in = AsyncMock(return_value=observer, side_effect=None if server else ServerUnavailableError("refused"))
+    log_in = AsyncMock(return_value=observer, side_effect=server if isinstance(server, Exception) else None)
     monkeypatch.setattr(cancellation, "log_in", log_in)
     monkeypatch.setattr(type(sim.endpoint), "cancel", send)
     monkeypatch.setattr(sim.proxy.routing.agents, "fetch", fetch)
@@ -96,4 +99,41 @@ def test_backend_is_asked_through_its_agent_or_else_its_server(
         pytest.approx(delay_ms, abs=6),
     )
     assert (connection.pending_cancels, connection.has_unconfirmed_cancel) == (0, False)
-    assert (connection.cancelled_s == time.monotonic(), observer.close.called) == (is_sent, server is not None)
+    assert (connection.cancelled_s == time.monotonic(), observer.close.called) == (is_sent, isinstance(server, tuple))
+
+
+def test_sample_is_shared_only_by_earlier_callers_on_the_same_server(
+    sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    urls: list[str] = []
+
+    async def fetch(url: str, path: str, rates_token: bool) -> bytes:
+        urls.append(url)
+        await asyncio.sleep(0.1)
+        return b'{"waits": {}}'
+
+    monkeypatch.setattr(sim.proxy.routing.agents, "fetch", fetch)
+    sampler = BackendWaitSampler(sim.proxy.routing)
+    first, second = (Mock(target=Mock(api_url=url)) for url in "ab")
+    samples = [asyncio.create_task(sampler.sample(server)) for server in (first, first, first, second)]
+    sim.advance(1)
+    assert (urls, {sample.result() for sample in samples}) == (["a", "a", "b"], {BackendWait.OTHER})
+
+
+@pytest.mark.parametrize(("connect_s", "is_sent"), [(1.5, True), (2.5, False)])
+def test_request_applies_to_the_statements_that_were_pending_at_its_arrival(
+    sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch, connect_s: float, is_sent: bool
+) -> None:
+    async def send(endpoint: object, connection: object, approve: Callable[[], Awaitable[bool]]) -> bool:
+        await asyncio.sleep(connect_s)
+        await approve()
+        return False  # the server does not confirm it
+
+    monkeypatch.setattr(type(sim.endpoint), "cancel", send)
+    client = sim.connect()
+    client.ask("begin")
+    sim.n1.delays_s["select"] = 1
+    client.send("select 1", "select 2")
+    sim.after(0.5, lambda: client.send("select 3"))
+    sim.run(sim.proxy._cancel(client.session.process_id, client.session.cancel_key))
+    assert (sim.endpoint.counters.cancels, client.backend.connection.has_unconfirmed_cancel) == (is_sent, is_sent)

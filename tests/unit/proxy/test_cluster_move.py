@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from holdfast.core.model.cluster_move import ClusterMove, MoveReport
 from holdfast.core.model.cluster_state import Member, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsEntry, DcsSnapshot, KeyDeleted, KeyPut, WatchResync
+from holdfast.proxy import cluster_move
 from holdfast.proxy.run import Proxy
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.proxy.simulated_proxy import KEYS, POOLED, SimulatedClient, SimulatedProxy, sim
@@ -182,3 +184,14 @@ def test_report_that_the_previous_process_has_withdrawn_is_written_again(move: M
     move.mover.apply_dcs_change(KeyDeleted(KEYS.cluster_move, 10))
     move.sim.advance(0)
     assert move.mover.guest is None
+
+
+def test_only_a_proxy_with_a_fixed_address_publishes_a_clock(
+    sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_move, "EtcdDcs", lambda *arguments, owner: Mock(owner=owner))
+    settings = sim.proxy.settings
+    sidecar = settings.model_copy(update={"proxy": settings.proxy.model_copy(update={"sidecar": "shop"})})
+    clients: list[Any] = [cluster_move.connect_dcs(settings), cluster_move.connect_dcs(settings, 2)]
+    clients.append(cluster_move.connect_dcs(sidecar))
+    assert [client.owner and client.owner.rpartition(":")[2] for client in clients] == ["1", "1#2", None]

@@ -1,10 +1,12 @@
 """A proxy's answers to the holds that commands request."""
 
+import asyncio
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from holdfast.core.model.dcs_keys import build_scope
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.dcs.interface import DcsSnapshot, WatchResync
 from tests.support.proxy.simulated_proxy import KEYS, SimulatedProxy, sim
@@ -32,6 +34,7 @@ def test_hold_lasts_until_it_is_withdrawn_superseded_or_expired(sim: SimulatedPr
     sim.connect(application="tool").ask("begin")
     sim.connect(is_read_port=True).ask("begin")
     sim.put(KEYS.holds + "unreadable", b"{")
+    sim.put(KEYS.prefix + "other", HoldRequest(1, "no hold", None, None, 1000, 3000).to_json())
     request_hold(sim, epoch=1)
     sim.change_state()
     assert (read_answer(sim, 0), sim.proxy._holds.unanswered) == (HoldAcknowledgement(()), set())
@@ -62,6 +65,7 @@ def test_open_transactions_are_named_and_end_the_hold_at_the_drain_timeout(
     answer = read_answer(sim, 0.03)
     assert answer is not None
     assert [blocker.split()[0] for blocker in answer.blockers] == [f"shop{number}" for number in range(5)]
+    assert "backend 101" in answer.blockers[0]
     assert (sim.proxy.databases.holds.requests, sim.proxy._holds.unanswered) == ({}, set())
 
 
@@ -82,6 +86,42 @@ def test_named_transactions_are_stopped_for_a_replay_at_once_and_others_after_th
     assert read_answer(sim, 0.13) == HoldAcknowledgement((), None, (101, 102))
     sim.change_state(switchover_target="n2")
     assert not sim.n1.open_backends
+
+
+def test_survey_names_the_replayable_transactions_without_stopping_them(
+    sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sim.connect(is_read_port=True).ask("begin")
+    clients = [sim.connect() for _ in range(3)]
+    for client in clients:
+        client.ask_each("begin", "select 1")
+    writer = clients[0].session
+    monkeypatch.setattr(type(writer.move), "can_replay", lambda move: asyncio.sleep(0, move._session is not writer))
+    request_hold(sim, surveyed_node="n1", database="nothing", replay_pids=(101, 102, 201))
+    answer = read_answer(sim, 0)
+    assert answer is not None
+    assert (answer.replayable_pids, any(client.session.move.awaits_replay for client in clients)) == ((102,), False)
+
+
+def test_answer_of_a_sidecar_has_a_lease_of_its_own_that_outlasts_the_hold(sim: SimulatedProxy) -> None:
+    sim.proxy._holds._name = build_scope("shop") + "process"
+    request_hold(sim)
+    assert [read_answer(sim, after_s) for after_s in (3.9, 0.2)] == [HoldAcknowledgement(()), None]
+
+
+@pytest.mark.parametrize(("replay_s", "expected_s"), [(2, 2), (100, 60)])
+def test_results_may_change_until_the_standbys_have_replayed_the_migration(
+    sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch, replay_s: int, expected_s: int
+) -> None:
+    replicas = type(sim.proxy.replicas)
+    monkeypatch.setattr(replicas, "is_replayed_by_all", lambda *arguments: sim.loop.time() >= 1000 + replay_s)
+    monkeypatch.setattr(replicas, "wait_for_sample", lambda self: asyncio.sleep(1))
+    request_hold(sim, reprepare=True)
+    sim.put(KEY, None)
+    sim.advance(expected_s - 0.01)
+    assert sim.proxy.databases.holds.may_change_results("app")
+    sim.advance(0.02)
+    assert not sim.proxy.databases.holds.may_change_results("app")
 
 
 @pytest.mark.parametrize(("node", "pins"), [("n1", {101: False, 102: True}), ("n2", {}), ("n9", None)])

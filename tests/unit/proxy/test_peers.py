@@ -5,6 +5,7 @@ import socket
 import time
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -121,11 +122,11 @@ def test_lookup_cancels_nothing_and_an_abandoned_request_spares_the_next_stateme
 ) -> None:
     client = sim.connect()
     key = client.session.process_id, client.session.cancel_key
-    cancelled: list[object] = []
-    monkeypatch.setattr(sim.proxy, "_cancel", lambda *key: asyncio.sleep(0, cancelled.append(key)))
+    cancel = AsyncMock()
+    monkeypatch.setattr(sim.proxy, "_cancel", cancel)
     for has_continued in (True, False):
         assert sim.run(sim.proxy.answer_peer(PeerRequest(lookup=(KEY, key)))) == PeerReply(found=frozenset((1,)))
         if has_continued:
             client.ask("select 1")
         sim.run(sim.proxy.answer_peer(PeerRequest(cancel=key)))
-        assert cancelled == ([] if has_continued else [key])
+        assert [call.args for call in cancel.await_args_list] == ([] if has_continued else [key])

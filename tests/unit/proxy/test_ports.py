@@ -57,7 +57,9 @@ def test_worker_accepts_on_its_own_sockets_on_surplus_ones_and_on_those_of_absen
     assert list_served() == "a1 b1 a2 b2 a3 b3"
     sim.proxy.ports.accept_for({2}, 2)
     assert list_served() == "a2 b2 a3 b3"
+    last = listeners[0]
     sim.proxy.ports.close_client_ports()
+    assert last.close.called
     sim.proxy.ports.accept_for({1, 2}, 2)
     assert (listeners, all(sock.is_closed for sock in sockets)) == ([], True)
 
@@ -66,7 +68,7 @@ def test_worker_accepts_on_its_own_sockets_on_surplus_ones_and_on_those_of_absen
 def test_client_ports_have_a_socket_for_each_worker_and_are_local_in_a_sidecar(
     sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch, sidecar: str | None, client_address: str
 ) -> None:
-    requests = []
+    requests: list[tuple[object, ...]] = []
     bound: list[Socket] = []
 
     async def listen(hosts: Any, port: int, backlog: int, inherited: Any, virtual: None, copies: int) -> list[Socket]:
@@ -86,3 +88,8 @@ def test_client_ports_have_a_socket_for_each_worker_and_are_local_in_a_sidecar(
     with pytest.raises(HostEnvironmentError, match=r"proxy\.api_port"):
         sim.run(bind_ports(settings.model_copy(update={"api_port": 4}), []))
     assert [sock.is_closed for sock in bound[3:]] == [True, True]
+
+
+def test_error_of_a_bind_names_the_fix() -> None:
+    for number, word in ((errno.EADDRINUSE, "in use"), (errno.EACCES, "1024"), (errno.EPERM, "proxy.host")):
+        assert word in str(ports._build_listen_error("write_port", "n1", 80, OSError(number, "failed")))

@@ -55,7 +55,10 @@ def test_refusal_by_the_hba_rules_is_rehearsed_until_it_ends(
 ) -> None:
     networks = (ip_network("10.0.0.0/8"),)
     rule = HbaRule(line=1, type="host", databases=("all",), users=("all",), networks=networks, method="md5")
-    lookup = RoleLookup(secret=None, valid_until_s=None, access=RoleAccess(), hba_rules=(rule,), caller_address=caller)
+    encrypted = rule.model_copy(update={"type": "hostssl", "method": "reject"})
+    lookup = RoleLookup(
+        secret=None, valid_until_s=None, access=RoleAccess(), hba_rules=(encrypted, rule), caller_address=caller
+    )
     record = replace(sim.proxy.routing.list_serving_records()[0], api_url=f"http://{agent_host}:8008")
     monkeypatch.setattr(rehearsals, "plan_agent", lambda *arguments: AsyncMock())
     planner = create(sim)

@@ -5,13 +5,13 @@ import time
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
 
-from holdfast.core.model.cluster_state import Member, Quorum, Region, WalPosition
-from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.cluster_state import Member, Quorum, Region
+from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.region import REGION_APPLICATION_NAME
 from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.core.pgwire import messages as m
@@ -39,6 +39,8 @@ class Agent:
         self.flush_lsn = self.quorum_lsn = 100
         self.epoch = 1
         self.delay_s = 0.001
+        self.response = ""
+        """Text that replaces the positions."""
         self.close_code: int | None = None
         self.error: Exception | None = None
         self.urls: list[str] = []
@@ -58,7 +60,7 @@ class Agent:
         progress = QuorumProgress(epoch=self.epoch, flush_lsn=self.flush_lsn, quorum_lsn=self.quorum_lsn)
         await asyncio.sleep(self.delay_s)
         kind = aiohttp.WSMsgType.TEXT if self.close_code is None else aiohttp.WSMsgType.CLOSE
-        return SimpleNamespace(type=kind, data=progress.model_dump_json(), extra="")
+        return SimpleNamespace(type=kind, data=self.response or progress.model_dump_json(), extra="")
 
     async def close(self) -> None: ...
 
@@ -142,6 +144,7 @@ def refuse_handshake(status: int) -> Exception:
         ({"quorum_lsn": 99}, 2),
         ({"epoch": 2}, 2),
         ({"epoch": 0}, 2),
+        ({"response": "{"}, 2),
         ({"close_code": 4421}, 2),
         ({"close_code": 4401}, 0),
         ({"error": refuse_handshake(404)}, 0),
@@ -215,6 +218,7 @@ def test_output_is_held_within_bounds_while_keepalives_continue(sim: SimulatedPr
     consumer.session.on_server_backpressure(True)
     assert consumer.is_paused
     consumer.session.on_client_lost()
+    assert list(sim.proxy.replication) == []
     assert (consumer.read(), consumer.walsender.abort.called) == ("closed", True)
     assert sim.proxy.replication.status() == {"connections": 0, "held_bytes": 0, "held_ms": 0}
 
@@ -329,12 +333,12 @@ def test_cancel_request_needs_the_process_id_and_the_secret(
     sim: SimulatedProxy, agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     consumer = Consumer(sim)
-    cancelled: list[object] = []
-    monkeypatch.setattr(type(sim.endpoint), "cancel", lambda _, server: asyncio.sleep(0, cancelled.append(server)))
+    cancel = AsyncMock()
+    monkeypatch.setattr(type(sim.endpoint), "cancel", cancel)
     for key in ((6, b"key!"), (8, b"key!"), (7, b"else"), (7, b"key!")):
         assert sim.proxy.replication.has_cancel_key(*key) is (key == (7, b"key!"))
         sim.run(sim.proxy.replication.cancel(*key))
-    assert cancelled == [consumer.server]
+    cancel.assert_awaited_once_with(consumer.server)
 
 
 def demote(sim: SimulatedProxy) -> None:

@@ -1,5 +1,6 @@
 """One of two workers, whose supervisor grants a fixed share of every limit."""
 
+import itertools
 import time
 from collections.abc import Hashable
 from functools import partial
@@ -97,6 +98,23 @@ def test_statements_wait_for_the_share_and_the_demand_is_repeated_until_it_is_me
     assert not any(usage.peak for usage in worker.usages)
 
 
+def test_granted_share_applies_at_once(worker: Worker) -> None:
+    worker.share = 0
+    worker.sim.change_policy(max_concurrent_statements=4)
+    worker.start_statements(1)
+    worker.share = 1
+    while not worker.count_reports(0.0005):
+        assert SLOW not in worker.sim.n1.log
+    assert worker.sim.endpoint.admission.limiter.in_flight == 1
+
+
+def test_measuring_takes_at_most_a_twentieth_of_the_time(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "thread_time", itertools.count(1, 0.01).__next__)
+    worker.sim.change_policy(max_concurrent_statements=4)
+    worker.start_statements(2, duration_s=60)
+    assert worker.count_reports(1) in (4, 5)
+
+
 def test_units_of_a_reduced_share_are_reported_as_soon_as_they_are_free(worker: Worker) -> None:
     worker.share = 2
     worker.sim.change_policy(max_concurrent_statements=4)
@@ -120,14 +138,17 @@ def test_class_with_a_percentage_asks_for_the_smallest_share_that_admits_its_sta
     assert [usage.wanted for usage in worker.usages] == [wanted]
 
 
-def test_long_statements_are_exempt_only_up_to_an_equal_part_of_the_limit(worker: Worker) -> None:
+@pytest.mark.parametrize(("count", "counted"), [(2, 0), (4, 1)])
+def test_long_statements_are_exempt_only_up_to_an_equal_part_of_the_limit(
+    worker: Worker, count: int, counted: int
+) -> None:
     worker.share = 5
     worker.sim.change_policy(max_concurrent_statements=5)
-    worker.start_statements(4, duration_s=60)
+    worker.start_statements(count, duration_s=60)
     worker.sim.advance(worker.sim.endpoint.admission.limiter.long_running_ms / 1000 - 0.2)
-    assert worker.usages == [LimitUsage(5, 5, 4, 4)]
+    assert worker.usages == [LimitUsage(5, 5, count, count)]
     worker.sim.advance(1.3)
-    assert worker.usages == [LimitUsage(5, 5, 1, 1)]
+    assert worker.usages == [LimitUsage(5, 5, counted, counted)]
 
 
 def test_query_on_probation_needs_a_share(worker: Worker) -> None:
@@ -148,6 +169,7 @@ def test_tokens_of_a_rate_quota_are_fetched_in_batches_one_request_at_a_time(wor
     for admitted in (0, 2, 4, 5):
         assert worker.sim.n1.log.count(SLOW) == admitted
         worker.sim.advance(0.2)
+        assert len(worker.supervisor.calls) == min(3, admitted // 2 + 2)
     assert [(call[0], *call[2:]) for call in worker.supervisor.calls] == [("tokens", 70, 2)] * 3
 
 
