@@ -92,6 +92,7 @@ class CaptureWorker:
         self._captured: list[CapturedFile] = []
         self._omitted: list[OmittedItem] = []
         self._read_bytes = 0
+        self._recipients = () if job.encryptor is None else job.encryptor.recipients
 
     def run(self) -> CaptureManifest:
         """Take or resume the capture and return the final manifest.
@@ -108,8 +109,11 @@ class CaptureWorker:
             directory = Path(existing.directory) if existing is not None else self._create_directory()
             with (directory / repository.PROGRESS_FILE).open("ab") as progress_file:
                 self._lock(progress_file.fileno())
-                capture = self._write_initial_manifest(directory, existing)
+                # After a change of capture.recipients, no single key would read both the earlier and the new files.
+                if existing is not None and existing.encrypted_to == self._recipients:
+                    self._captured = list(repository.read_captured_files(directory))
                 self._rewrite_progress_file(progress_file.fileno())
+                capture = self._write_initial_manifest(directory, existing)
                 self._capture_all(directory, progress_file.fileno())
                 capture = self._build_final_manifest(capture)
                 self._remove_unlisted_files(directory / repository.FILES_DIR)
@@ -153,14 +157,16 @@ class CaptureWorker:
             directory=str(directory),
             end_of_wal=request.end_of_wal,
             divergence_lsn=None if job.wal_range is None else job.wal_range.divergence_lsn,
-            encrypted_to=() if job.encryptor is None else job.encryptor.recipients,
         )
         if existing is not None:
-            self._captured = list(repository.read_captured_files(directory))
             note = f"resumed after {len(self._captured)} files"
             capture = replace(capture, attempts=existing.attempts + 1, notes=(*existing.notes, note), files=())
         capture = replace(
-            capture, state=CaptureState.RUNNING, tool_versions=job.versions, snapshot=job.snapshot or capture.snapshot
+            capture,
+            state=CaptureState.RUNNING,
+            tool_versions=job.versions,
+            encrypted_to=self._recipients,
+            snapshot=job.snapshot or capture.snapshot,
         )
         write_durably(directory / repository.MANIFEST_FILE, capture.to_json(), None)
         return capture

@@ -369,6 +369,19 @@ async def test_snapshot_is_stored_with_its_time(
     assert (path.name[18:], json.loads(path.read_text())) == (".250Z.json", snapshot)
 
 
+@pytest.mark.parametrize("before", ["none", "other key", "same key"])
+def test_resumed_capture_is_readable_with_the_current_key(job: CaptureJob, tmp_path: Path, before: str) -> None:
+    current = Encryptor([str(KEY.to_public())])
+    other = Encryptor([str(pyrage.x25519.Identity.generate().to_public())])
+    (earlier,) = interrupt(job, 1, encryptor={"other key": other, "same key": current}.get(before)).files
+    manifest = capture(job, encryptor=current)
+    assert (manifest.encrypted_to, earlier in manifest.files) == (current.recipients, before == "same key")
+    assert read_tree(Path(manifest.directory, "files")).keys() == {f"{name}.age" for name in FILES}
+    write_tree(tmp_path, {"key": str(KEY)})
+    _, data_dir = unpack_capture(Path(manifest.directory), tmp_path / "key", tmp_path)
+    assert read_tree(data_dir.parent) == FILES
+
+
 @in_simulated_time
 async def test_capture_needs_no_control_file_but_a_writable_directory(
     collector: manager.CaptureCollector, monkeypatch: pytest.MonkeyPatch
