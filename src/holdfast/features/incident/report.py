@@ -332,11 +332,13 @@ def _format_tuple_counts(tuples: TupleCounts) -> str:
 
 
 def _render_lost_table(lost_reports: Sequence[LostTransactionReport]) -> list[str]:
-    lost, _ = _build_lost_rows(lost_reports)
+    lost, more = _build_lost_rows(lost_reports)
     if not lost:
         return []
     rows = [(row.node, str(row.xid), row.committed_at, row.changes, row.response) for row in lost]
-    return ["", *_render_table(("node", "xid", "committed (UTC)", "changes", "response to the client"), rows)]
+    header = ("node", "xid", "committed (UTC)", "changes", "response to the client")
+    left_out = ("", f"{more} more are not shown: `holdfast incident lost show` lists them all.") if more else ()
+    return ["", *_render_table(header, rows), *left_out]
 
 
 def _render_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
