@@ -164,3 +164,27 @@ def test_only_possibly_acknowledged_commit_is_selected_by_default(response: Clie
     assert state is not State.ACCEPTED
     assert SELECTION.decide(1, lost, SalvagedTransaction())[0] is State.SELECTED
     assert SELECTION.decide(1, replace(lost, is_partial=True), SalvagedTransaction())[0] is State.NEEDS_DECISION
+
+
+@pytest.mark.parametrize("free_bytes", [10, 9])
+def test_rows_leave_half_of_the_space_that_was_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int
+) -> None:
+    monkeypatch.setattr("holdfast.features.incident.lost.files.get_free_bytes", lambda path: free_bytes)
+    writer = PartWriter(tmp_path, None)
+    for name, lines in (("a", "123\n"), ("b", "45\n")):
+        writer.add(name, lines)
+        with suppress(HostEnvironmentError):
+            writer.flush()
+    assert (writer.sizes_bytes, writer.buffered_bytes) == (({"a": 4, "b": 3}, 0) if free_bytes == 10 else ({"a": 4}, 3))
+
+
+def test_tables_with_long_or_similar_names_get_their_own_files(tmp_path: Path) -> None:
+    files = output.SalvageOutput(store(tmp_path), None)
+    files.create()
+    names = [("a.b", "c"), ("a", "b.c"), ("/" * 63, "/" * 62 + "a"), ("/" * 63, "/" * 62 + "b")]
+    changes = (RowChange(replace(TABLE, schema=schema, name=name), None, ROWS[0]) for schema, name in names)
+    files.write_transaction(LOST, changes, SalvagedTransaction())
+    files.finish()
+    stored = {str(path.relative_to(path.parents[1])) for path in tmp_path.glob("evidence/*/rows/*")}
+    assert (len(stored), stored) == (4, set(files.build_result([], 0).files.values()))

@@ -1,13 +1,15 @@
 """Tuple locations, net changes, replay steps and SQL output of salvage."""
 
 from collections.abc import AsyncIterator, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.incident.lost.salvage.spool import Spool
+from holdfast.features.incident.lost.salvage.spool import Image, Spool
 from holdfast.features.incident.lost.salvage.steps import (
     MAX_STEP_CHANGES,
     TransactionChanges,
@@ -136,3 +138,24 @@ def test_planner_consumes_transactions_lazily() -> None:
     assert [len(next(steps).transactions) for _ in range(3)] == [4, 4, 4]
     assert consumed == 13
     assert sum(len(step.transactions) for step in steps) == 88
+
+
+@pytest.mark.parametrize(("count", "sizes"), [(0, []), (4, [2, 2]), (5, [2, 2, 1])])
+async def test_items_are_consumed_in_batches(spool: Spool, count: int, sizes: list[int]) -> None:
+    assert [len(batch) async for batch in spool.iter_batches(iter(range(count)), 2)] == sizes
+
+
+@pytest.mark.parametrize(("image_bytes", "fits"), [(1_100_000, True), (1_300_000, False)])
+async def test_spool_takes_a_quarter_of_the_free_space_and_stays_failed(
+    spool: Spool, monkeypatch: pytest.MonkeyPatch, image_bytes: int, fits: bool
+) -> None:
+    monkeypatch.setattr("holdfast.features.incident.lost.salvage.spool.get_free_bytes", lambda path: 5_000_000)
+    with nullcontext() if fits else pytest.raises(HostEnvironmentError):
+        await spool.add_image(location(1), 7, Image(0, bytes(image_bytes)), is_before=True)
+    with nullcontext() if fits else pytest.raises(HostEnvironmentError):
+        await spool.run(spool.clear_images)
+
+
+async def test_unusable_directory_is_an_error_of_the_host(tmp_path: Path) -> None:
+    with pytest.raises(HostEnvironmentError, match="missing"):
+        await Spool(tmp_path / "missing").run(list)
