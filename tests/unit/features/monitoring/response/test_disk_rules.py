@@ -1,7 +1,9 @@
 """The forecast of free space, the stages of the response, and the cause of a shortage."""
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -14,6 +16,7 @@ from holdfast.features.monitoring.response.disk_rules import (
     diagnose_volume,
 )
 from holdfast.features.monitoring.response.types import SlotUsage, SpaceUsage, VolumeState
+from tests.support.agent.context import fake
 
 MIB, GIB = 1024**2, 1024**3
 VOLUME = VolumeState("data", 2 * GIB, 100 * GIB)
@@ -140,3 +143,97 @@ def test_retained_wal_is_no_reason_for_a_checkpoint() -> None:
     assert count_removable_bytes(replace(WAL, slots=(SlotUsage("cdc", False, 4 * GIB),))) == 0
     assert count_removable_bytes(replace(WAL, unarchived_bytes=4 * GIB)) == 0
     assert count_removable_bytes(WAL) == 4 * GIB - 256 * MIB
+
+
+@pytest.mark.parametrize(("free", "expected"), [(240, 240), (241, None)])
+def test_forecast_reaches_24_times_as_far_as_five_intervals(free: int, expected: int | None) -> None:
+    assert forecast(lambda now_s: free + 10 - now_s, 12) == [None] * 5 + [expected]
+
+
+def observe(usable_mib: int, wal_mib: int = 9999, full_in_s: float | None = None, **changes: Any) -> VolumeMonitor:
+    """Return a monitor of a volume with a reserve of 512 MiB, after writes that began with ample space."""
+    monitor = VolumeMonitor(Thresholds())
+    monitor.update(0, replace(VOLUME, free_bytes=9 * GIB), GIB)
+    monitor.update(0, replace(VOLUME, free_bytes=9 * GIB), None)
+    monitor._bytes = fake(update=lambda now_s, free: full_in_s if now_s == 1 else None)
+    monitor.update(1, replace(VOLUME, free_bytes=(usable_mib + 32) * MIB, **changes), GIB + wal_mib * MIB)
+    return monitor
+
+
+@pytest.mark.parametrize(
+    ("usable_mib", "full_in_s", "actions"),
+    [
+        (1024, 21_600, ""),
+        (1024, 21_599, "warn"),
+        (1024, 60, "warn"),
+        (1024, 59, "warn pause"),
+        (1023, 3600, "warn pause"),
+        (768, 3599, "warn pause 5.5"),
+        (512, 3599, "warn pause 10.0"),
+        (511, None, "warn pause reject"),
+        (256, None, "warn pause reject"),
+        (255, None, "warn pause reject stop"),
+    ],
+)
+def test_stages(usable_mib: int, full_in_s: int | None, actions: str) -> None:
+    monitor = observe(usable_mib, full_in_s=full_in_s)
+    restriction = monitor.find_restriction()
+    taken = ["warn"] * monitor.needs_attention + ["pause"] * monitor.pauses_background_work
+    taken += [str(restriction.slowdown or "reject")] if restriction else []
+    assert taken + ["stop"] * monitor.must_stop(is_writing=True, temp_bytes=0) == actions.split()
+    assert not monitor.must_stop(is_writing=False, temp_bytes=(usable_mib + 32) * MIB)
+    assert monitor.must_stop(is_writing=False, temp_bytes=9 * GIB) == ("stop" in actions)
+
+
+@pytest.mark.parametrize(("wal_mib", "reserves"), [(16, math.inf), (17, 100 / ((100 + 4 * 17 + 32) / 4))])
+def test_reserve_is_a_quarter_of_the_space_that_the_wal_explains(wal_mib: int, reserves: float) -> None:
+    assert observe(100, wal_mib).write_reserves == reserves
+
+
+@pytest.mark.parametrize(("now_s", "is_filling"), [(31, True), (31.5, False)])
+def test_volume_counts_as_filling_for_thirty_seconds(now_s: float, is_filling: bool) -> None:
+    monitor = observe(2000, full_in_s=100)
+    monitor.update(now_s, VOLUME, None)
+    assert monitor.needs_attention == is_filling
+
+
+@pytest.mark.parametrize(
+    ("changes", "reserves", "lacks_inodes"),
+    [
+        ({"total_bytes": 1000 * MIB}, 20.48, False),
+        ({"free_inodes": 4000}, 4, False),
+        ({"free_inodes": 3000}, 3, True),
+        ({"free_inodes": 2000, "full_in_s": 9}, 2, False),
+        ({"free_inodes": 1999, "full_in_s": 9}, 1.999, True),
+    ],
+)
+def test_scarcer_resource_counts(changes: dict[str, Any], reserves: float, lacks_inodes: bool) -> None:
+    state = observe(2048, **changes).state
+    assert state is not None
+    assert (state.reserves, state.lacks_inodes) == (reserves, lacks_inodes)
+
+
+@pytest.mark.parametrize(
+    ("volume", "space", "cause"),
+    [
+        (VOLUME, SpaceUsage(temp_bytes=GIB, unarchived_bytes=GIB, wal_bytes=49 * GIB), "data_growth"),
+        (VOLUME, SpaceUsage(wal_bytes=49 * GIB + 1), "wal_size"),
+        (VOLUME, SpaceUsage(temp_bytes=GIB + 1), "temp_files"),
+        (replace(VOLUME, free_bytes=40 * GIB), SpaceUsage(temp_bytes=2 * GIB), "data_growth"),
+        (replace(VOLUME, free_bytes=40 * GIB), SpaceUsage(temp_bytes=2 * GIB + 1), "temp_files"),
+        (replace(VOLUME, name="wal"), SpaceUsage(temp_bytes=9 * GIB), "wal_size"),
+        (VOLUME, SpaceUsage(unarchived_bytes=2 * GIB, slots=(SlotUsage("cdc", True, 2 * GIB),)), "archiver"),
+        (VOLUME, SpaceUsage(slots=(SlotUsage("holdfast__region", True, GIB + 1),)), "region_slot"),
+    ],
+)
+def test_user_of_space_must_be_significant(volume: VolumeState, space: SpaceUsage, cause: str) -> None:
+    assert diagnose_volume("n1", volume, space, has_wal=True).code == cause
+
+
+@pytest.mark.parametrize(
+    ("reserves", "full_in_s", "severity", "time"),
+    [(1, 119, "warning", "119 s"), (0.9, 120, "error", "2 min"), (1, 6000, "warning", "100 min")],
+)
+def test_finding_has_the_forecast(reserves: float, full_in_s: int, severity: str, time: str) -> None:
+    finding = diagnose_volume("n1", replace(VOLUME, reserves=reserves, full_in_s=full_in_s), None, has_wal=True)
+    assert (finding.severity, f" {time}:" in finding.message, "2.0 GiB" in finding.message) == (severity, True, True)

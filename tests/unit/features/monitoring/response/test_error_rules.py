@@ -1,11 +1,14 @@
 """Client errors, from the counters of proxy workers to findings."""
 
+from dataclasses import replace
+from typing import Any
+
 import pytest
 
-from holdfast.core.model.client_errors import ClientErrors
+from holdfast.core.model.client_errors import ClientErrors, ErrorCount, TransactionCount
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.json_record import get_adapter
-from holdfast.features.monitoring.response.error_rules import diagnose_errors
+from holdfast.features.monitoring.response.error_rules import diagnose_errors, escalate_overflows
 from holdfast.proxy.endpoint.error_counter import INTERVAL_S, LEARNING_S, SERIES_MAX, ErrorCounter, LoginSource
 from holdfast.proxy.workers.status_merge import merge_status
 
@@ -131,3 +134,55 @@ def test_lasting_errors_are_serious_by_their_share_unless_the_server_is_at_fault
     transactions: int, sqlstate: str, severity: Severity
 ) -> None:
     assert [finding.severity for finding in diagnose(Worker().run(300, transactions, 1, sqlstate))] == [severity]
+
+
+@pytest.mark.parametrize(
+    ("sqlstate", "counts", "total", "written_rows", "severity"),
+    [
+        ("42P01", {"recent": 1, "earlier": 99}, 1, None, None),
+        ("42P01", {"recent": 2, "earlier": 7}, 2, None, None),
+        ("42P01", {"recent": 2, "earlier": 8}, 2, None, "warning"),
+        ("42P01", {"recent": 9, "earlier": 99}, 9, None, "warning"),
+        ("42P01", {"earlier": 39}, 10, None, "warning"),
+        ("42P01", {"earlier": 40}, 100, None, "error"),
+        ("42P01", {"earlier": 40}, 101, None, "warning"),
+        ("57014", {"earlier": 40}, 20, None, "error"),
+        ("57014", {"earlier": 40}, 21, None, "warning"),
+        ("XX000", {}, 999, None, "error"),
+        ("XX000", {"recent": 9, "earlier": 1}, 9, None, "warning"),
+        ("P0001", {"baseline": 500}, 100, None, "warning"),
+        ("P0001", {"baseline": 500}, 101, None, None),
+        ("P0001", {"baseline": 0}, 999, None, "warning"),
+        ("P0001", {"baseline": 0}, 1001, None, None),
+        ("P0001", {"baseline": 4}, 256, None, "warning"),
+        ("P0001", {"baseline": 4}, 257, None, None),
+        ("P0001", {"baseline": 0, "recent": 9, "earlier": 1}, 100, None, None),
+        ("P0001", {"is_write": True}, 9999, 90, "warning"),
+        ("P0001", {"is_write": True}, 9999, 91, None),
+        ("P0001", {"is_write": True, "age_s": 9}, 9999, 0, None),
+        ("P0001", {}, 9999, 0, None),
+        ("23505", {}, 9999, 20, "warning"),
+        ("23505", {}, 9999, 21, None),
+        ("23502", {}, 9999, 11, None),
+    ],
+)
+def test_threshold(
+    sqlstate: str, counts: dict[str, Any], total: int, written_rows: int | None, severity: str | None
+) -> None:
+    errors = replace(ErrorCount("app", sqlstate, recent=10, age_s=10, baseline=1024), **counts)
+    proxy = ClientErrors((errors,), {"app": TransactionCount(total, 1024)})
+    findings = diagnose_errors([proxy], {} if written_rows is None else {"app": written_rows})
+    assert [finding.severity for finding in findings] == ([severity] if severity else [])
+
+
+def test_serious_and_then_frequent_errors_fill_the_list() -> None:
+    errors = [ErrorCount("app", f"420{count}", recent=count) for count in range(20, 30)]
+    proxy = ClientErrors((*errors, ErrorCount("app", "XX000", recent=10)))
+    subjects = [finding.subject.split()[1] for finding in diagnose_errors([proxy], {})]
+    assert subjects == ["XX000", *(f"420{count}" for count in range(29, 20, -1))]
+
+
+def test_overflow_escalates_only_the_sequences_of_its_database() -> None:
+    overflow = Finding("statements_failing", Severity.WARNING, "", subject="SQLSTATE 22003", database="a")
+    limits = [Finding("sequence_limit", Severity.WARNING, "", database=name) for name in "ab"]
+    assert [finding.is_serious for finding in escalate_overflows([overflow, *limits])] == [False, True, False]

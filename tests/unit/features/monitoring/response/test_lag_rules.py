@@ -45,3 +45,41 @@ def test_delay_ends_if_the_wal_comes_from_a_statement_that_cannot_be_delayed() -
         controller.update(now_s, 50 * MB * now_s, {"n2": StandbyPosition(10 * MB * now_s, ["replay_backlog"])})
         delayed_s += 2 * (controller.restriction is not None)
     assert 0 < delayed_s <= 30
+
+
+def control(write_rates: list[int], lag: int, finding: str = "replay_backlog") -> list[float | None]:
+    """Return the slowdown after each step. The standby replays 10 bytes per second, and lags by ``lag`` in step 4."""
+    controller = LagController(30)
+    lsn = 1000 + 2 * 4 * 10 + lag - 2 * sum(write_rates[:4])
+    slowdowns = []
+    for step, rate in enumerate(write_rates, 1):
+        lsn += 2 * rate
+        standbys = {"n2": StandbyPosition(1000 + 20 * step, [finding]), "n3": StandbyPosition(step, ["replay_backlog"])}
+        controller.update(2 * step, lsn, standbys)
+        controller.update(2 * step + 1.9, 0, {})
+        slowdowns.append(controller.restriction and controller.restriction.slowdown)
+    return slowdowns
+
+
+@pytest.mark.parametrize(
+    ("rate", "lag", "finding", "slowdown"),
+    [
+        (11, 301, "replay_backlog", 4),
+        (11, 300, "replay_backlog", None),
+        (10, 301, "replay_backlog", None),
+        (11, 301, "", None),
+    ],
+)
+def test_delay_begins_if_the_lag_rises_and_exceeds_the_limit(
+    rate: int, lag: int, finding: str, slowdown: int | None
+) -> None:
+    assert control([rate] * 4, lag, finding) == [None, None, None, slowdown]
+
+
+def test_delay_aims_at_half_the_rate_of_replay_in_limited_steps() -> None:
+    assert control([11] * 4 + [5, 10, 50, 1], 400)[3:] == pytest.approx([4, 4, 8, 24, 19.2])
+    assert control([11] * 4 + [0] * 18, 400)[-3:] == [0.5, 0.5, None]
+
+
+def test_futile_delay_pauses_for_ten_minutes_after_twenty_seconds_at_its_limit() -> None:
+    assert control([50] * 318, 400)[3:] == [4, 12, 36, 108, *[200] * 10, *[None] * 300, 4]

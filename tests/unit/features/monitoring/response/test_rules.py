@@ -1,5 +1,6 @@
 """The diagnosis, the policy that turns actions off, and the recognition of writes."""
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -7,10 +8,12 @@ import pytest
 
 from holdfast.api.procedure.types import ProcedureKind, ProcedureState, ProcedureStatus
 from holdfast.core.config.policy import Policy
+from holdfast.core.model.client_errors import ClientErrors, ErrorCount, TransactionCount
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, RecoveryState, Severity
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.node_health import HeartbeatStats, NodeHealth
+from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.server_rules import MemoryState, SessionSample
 from holdfast.core.sql.space_usage import adds_data, frees_space
 from holdfast.features.monitoring.response.rules import ClusterFacts, NodeFacts, find_problems
@@ -21,8 +24,11 @@ from holdfast.features.monitoring.response.types import (
     ServerEvidence,
     SpaceUsage,
     StandbyProgress,
+    VolumeState,
 )
 from holdfast.features.monitoring.response.work_rules import diagnose_procedures
+from holdfast.ha.health_checks import HealthCondition
+from tests.support.agent.context import fake
 from tests.support.project_files import ROOT
 
 GIB = 1024**3
@@ -235,3 +241,86 @@ def test_statement_adds_data(sql: str) -> None:
 )
 def test_reads_and_repairs_add_no_data(sql: str) -> None:
     assert not adds_data(sql.encode())
+
+
+@pytest.mark.parametrize(
+    ("progress", "standby", "expected"),
+    [
+        (replace(BEHIND, replay_lag_ms=999), {}, None),
+        (replace(BEHIND, unreplayed_bytes=0), {}, None),
+        (replace(BEHIND, replay_lag_ms=1000, unreceived_bytes=GIB), {}, "warning slow_replay 2.0"),
+        (CURRENT, {"findings": {HealthCondition.REPLAY_STALLED}}, "alarm replay_stalled 0"),
+        (CURRENT, {"findings": {HealthCondition.WAL_RECEIVE_STALLED}}, "alarm not_streaming 0"),
+        (None, {"findings": {HealthCondition.REPLAY_BACKLOG}}, "alarm not_streaming"),
+        (None, {"is_streaming": False}, "alarm not_streaming"),
+        (None, {"is_streaming": None}, None),
+    ],
+)
+def test_lag_is_an_alarm_if_the_standby_reports_it(
+    progress: StandbyProgress | None, standby: dict[str, Any], expected: str | None
+) -> None:
+    server = ServerEvidence(standbys=(progress,) if progress else ())
+    nodes = {
+        "n1": NodeFacts(NodeEvidence(server=server, wal_bytes_per_s=(6, 2))),
+        "n2": replace(build_node(), **standby),
+    }
+    problems = find_problems(ClusterFacts("n1", nodes, max_lag_ms=1000))
+    found = [" ".join((p.severity, p.code, *re.findall(r"[\d.]+", p.message))) for p in problems]
+    assert found == ([expected] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("role", "is_streaming", "codes"),
+    [
+        (RegionRole.STANDBY, False, ["not_streaming"]),
+        (RegionRole.STANDBY, None, []),
+        (RegionRole.PRIMARY, False, ["no_primary"]),
+    ],
+)
+def test_standby_region_needs_no_primary_but_must_stream(
+    role: RegionRole, is_streaming: bool | None, codes: list[str]
+) -> None:
+    facts = ClusterFacts(None, {"n1": NodeFacts(NodeEvidence(), is_streaming=is_streaming)}, region=fake(role=role))
+    assert [problem.code for problem in find_problems(facts)] == codes
+
+
+@pytest.mark.parametrize(
+    ("reserves", "full_in_s", "count"), [(2, 21_600, 0), (2, None, 0), (1.9, None, 1), (2, 21_599, 1)]
+)
+def test_volume_is_diagnosed_in_place_of_the_agents_warning(reserves: float, full_in_s: int | None, count: int) -> None:
+    volumes = tuple(VolumeState(name, GIB, 9 * GIB, None, full_in_s, reserves) for name in ("data", "wal"))
+    server = ServerEvidence(space=SpaceUsage(unarchived_bytes=GIB))
+    node = NodeFacts(NodeEvidence(volumes, server=server, actions=("disk.free-wal", "lag.pause-background")))
+    warning = Finding("disk_filling", Severity.WARNING, "", subject="n1")
+    problems = find_problems(ClusterFacts("n1", {"n1": node}, findings=[warning]))
+    expected = [("archiver", ("wal",)), ("data_growth", ("data",))] if count else [("disk_filling", ())]
+    assert sorted((problem.code, problem.objects) for problem in problems) == expected
+    assert [p.action.split()[:1] for p in problems if ";" not in p.action] == ([["WAL"]] * 2 if count else [[]])
+
+
+@pytest.mark.parametrize(("excluded", "count"), [("n2", 2), ("n3", 1)])
+def test_lag_has_the_actions_of_the_primary_and_the_proxies(excluded: str, count: int) -> None:
+    primary = NodeFacts(NodeEvidence(server=ServerEvidence(standbys=(BEHIND,)), actions=("lag.delay-writes",)))
+    finding = Finding("reads_excluded", Severity.WARNING, "", subject=excluded)
+    problems = find_problems(ClusterFacts("n1", {"n1": primary, "n2": build_node()}, findings=[finding]))
+    assert [len([*filter(None, p.action.split(";"))]) for p in problems if p.code == "slow_replay"] == [count]
+
+
+def test_slow_commits_name_only_the_slow_synchronous_standbys() -> None:
+    standbys = (
+        replace(CURRENT, flush_lag_ms=99),
+        replace(CURRENT, node="n3", flush_lag_ms=100),
+        replace(CURRENT, node="n4", flush_lag_ms=100, is_synchronous=False),
+    )
+    ((_, message),) = diagnose(build_node(SLOW_COMMITS, waits={"standby": {"a": 1}}, standbys=standbys))
+    assert re.findall(r"n\d|\d+ ms", message) == ["400 ms", "n3"]
+
+
+@pytest.mark.parametrize(("primary_rows", "count"), [(50, 1), (51, 0), (None, 0)])
+def test_failed_writes_are_compared_with_the_rows_of_all_nodes(primary_rows: int | None, count: int) -> None:
+    def write(rows: int | None) -> NodeFacts:
+        return build_node(usage=() if rows is None else (DatabaseUsage("app", 60, rows, 0),))
+
+    errors = ErrorCount("app", "P0001", recent=10, age_s=60, is_write=True)
+    proxy = ClientErrors((errors,), {"app": TransactionCount(9999)})
+    assert len(diagnose(write(primary_rows), write(40), client_errors=[proxy])) == count
