@@ -1,6 +1,7 @@
 """Analysis of incidents from the event log: impact, losses, causes and recommendations."""
 
 import dataclasses
+from typing import Any
 
 import pytest
 from pydantic import JsonValue
@@ -11,14 +12,16 @@ from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
 from holdfast.core.model.lsn import Lsn
-from holdfast.features.incident.analysis import Incident, build_incidents, describe_against_objectives
+from holdfast.features.incident.analysis import ClientImpact, Incident, build_incidents, describe_against_objectives
 from holdfast.features.incident.causes import _CAUSES_BY_RULE
 from holdfast.features.incident.commands.incident import _print_incident
+from holdfast.features.incident.outage import LostProxy
 from holdfast.features.incident.phases import PHASES
 from holdfast.features.incident.slo_impact import ServiceObjectives
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast_lab.drill.catalogue import CATALOGUE
 from holdfast_lab.drill.results.incident_reports import compare_causes
+from tests.support.cli.cluster import Output
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover, switchover
 
 
@@ -339,3 +342,65 @@ def test_exit_after_the_kill_of_a_walsender_is_no_crash(killed_at: int, code: st
     vote = event(0, "n1", "health_status.changed", 1, "health.process-gone", about="n1", state="dead")
     incident = build_incident([*BEFORE, killed, vote, *failover(0, "n1", "n2", 2)[2:]])
     assert [cause.code for cause in incident.causes] == [code]
+
+
+def test_figures_of_proxies_are_added_and_malformed_ones_ignored() -> None:
+    first = event(250, "p2", "clients.held", 2, held=2, refused="x", transactions={"continued": 3, "size": 1})
+    second = event(260, "p1", "clients.held", 2, held=1.0, unknown=4, transactions={"lock": 5, "size": 1, "x": None})
+    incident = build_incident([*PLAIN, first, second, event(270, "p1", "clients.held", 2, transactions=[])])
+    reasons = {"lock": 5, "size": 2}
+    assert incident.impact == ClientImpact(("p1", "p2"), 3, 0, 0, 4, 0, continued=3, not_continued=reasons)
+
+
+@pytest.mark.parametrize(("began_at", "outage_ms"), [(10_189, 700), (10_190, 190)])
+def test_hold_that_begins_ten_seconds_after_the_failover_is_no_outage(began_at: int, outage_ms: int) -> None:
+    late = event(began_at + 700, "p1", "clients.held", 2, held=1, longest_ms=700, resumed_epoch=2)
+    assert build_incident([*PLAIN, late]).outage_ms == outage_ms
+
+
+@pytest.mark.parametrize(
+    ("changes", "change", "rejoin"),
+    [
+        ({}, "n1 failed n2", "n1 900"),
+        ({"rejoined_ms": None}, "n1 failed n2", "n1 not"),
+        ({"game_day": True}, "Game n1 n2", "n1 900"),
+        ({"new_primary": "n1"}, "n1 again", "No"),
+        ({"new_primary": None}, "n1 no", "No"),
+        ({"old_primary": None}, "primary n2", "No"),
+        ({"switchover": True, "new_primary": None}, "Switchover n1 not", "No"),
+        ({"former_region": "east"}, "Unplanned east n2", "east"),
+        ({"former_region": "east", "switchover": True, "new_primary": None}, "Switchover east not", "east"),
+    ],
+)
+def test_summary_names_the_primaries(changes: dict[str, Any], change: str, rejoin: str) -> None:
+    incident = build_incident(PLAIN)
+    history = dataclasses.replace(incident.history, **changes)
+    losses = dataclasses.replace(incident.losses, doubts=("why",))
+    summary = dataclasses.replace(incident, history=history, losses=losses).summary
+    Output("\n".join(summary), "").shows(change, "...", rejoin)
+    assert ("why" in summary[3]) == change.startswith("Unplanned")
+
+
+@pytest.mark.parametrize(("new_primary", "facts"), [(None, "n1 region"), ("n2", "n1 n2 !region")])
+def test_summary_of_a_fenced_region_refers_to_the_other_region(new_primary: str | None, facts: str) -> None:
+    incident = build_incident(PLAIN)
+    fenced = dataclasses.replace(incident.history.entries[0], kind="region.fenced")
+    history = dataclasses.replace(incident.history, new_primary=new_primary, entries=(fenced,))
+    outage = incident.outage if new_primary else None
+    summary = dataclasses.replace(incident, history=history, outage=outage).summary
+    Output("\n".join(summary), "").shows(facts, "190 !fenced" if new_primary else "fenced", "...")
+
+
+@pytest.mark.parametrize(
+    ("changes", "clients", "facts"),
+    [
+        ({}, 0, "0 !for !continued p1 0 !missing"),
+        ({"held": 2, "refused": 1}, 3, "2 longest 9.0 1 was refused p1 3 missing"),
+        ({"continued": 4}, 0, "4 continued !others"),
+        ({"not_continued": {"size": 6, "new": 1}}, 0, "0 continued others 6 limit 1 new"),
+    ],
+)
+def test_summary_has_the_figures_of_the_clients(changes: dict[str, Any], clients: int, facts: str) -> None:
+    impact = dataclasses.replace(ClientImpact((), 0, 9, 0, 0, 0), **changes)
+    incident = dataclasses.replace(build_incident(PLAIN), impact=impact, lost_proxies=(LostProxy("p1", clients),))
+    Output(incident.summary[2], "").shows(facts)

@@ -50,3 +50,19 @@ def test_election_that_ends_in_fencing_is_separate_from_a_later_promotion() -> N
     first, second = build_incidents([CREATED, SERVING, *election, fenced, *promote("", 5000)])
     assert first.summary[0] == "n1 failed, and the other region took over."
     assert (second.number, second.history.old_primary, second.history.serving_ms) == (6, None, 150)
+
+
+@pytest.mark.parametrize(
+    ("events", "window_ms"),
+    [
+        (promote(""), 0),
+        (promote("")[:2], None),
+        (promote("forced"), None),
+        ([*promote("")[:1], *failover(300, "n1", "n2", 7)[2:]], None),
+    ],
+    ids=["switchover", "unfinished", "unplanned", "second election"],
+)
+def test_only_a_completed_switchover_has_a_loss_window(events: list[Event], window_ms: int | None) -> None:
+    (incident,) = build_incidents(events)
+    losses = incident.losses
+    assert (losses.nothing_lost, losses.transactions, losses.loss_window_ms) == (window_ms == 0, 0, window_ms)
