@@ -54,12 +54,17 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Server:
 
 @in_simulated_time
 async def test_sample_has_the_load_of_all_but_idle_sessions_and_agents(server: Server) -> None:
-    ignored = [
+    ignored: list[dict[str, Any]] = [
         {"wait": ""},
         {"is_own": True, "application": APPLICATION_NAME},
         {"is_own": True, "user": REPLICATION_ROLE},
     ]
-    counted = [{}, {"query": "select 2"}, {"wait": "IO:x", "application": APPLICATION_NAME}, {"is_own": True}]
+    counted: list[dict[str, Any]] = [
+        {},
+        {"query": "select 2"},
+        {"wait": "IO:x", "application": APPLICATION_NAME},
+        {"is_own": True},
+    ]
     statement = QueryTime("shop", "app", "select ?", {"CPU": 4, "IO:x": 2})
     clients_s = {"user": {"app": 8}, "application": {"web": 6, APPLICATION_NAME: 2}, "database": {"shop": 8}}
     expected = ActivityInterval("n1", 20, 2, {"CPU": 6, "IO:x": 2}, (statement,), (), clients_s)

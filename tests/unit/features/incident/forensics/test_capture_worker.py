@@ -123,7 +123,7 @@ def test_resumed_capture_keeps_the_log_limit_and_drops_vanished_files(
     interrupt(job, 4, diagnostics=b"{}")
     (job.layout.data_dir / "PG_VERSION").unlink()
     snapshot, *files = capture(job, settings=CaptureSettings(server_log_bytes=limit_bytes)).files
-    assert snapshot.kind == "diagnostics"
+    assert snapshot.path.startswith("diagnostics/")
     assert [Path(file.path).name for file in files] == ["pg_control", *names, "0000"]
 
 
@@ -330,7 +330,7 @@ async def test_collector_finds_the_divergence_and_skips_diagnostics_if_urgent(
     request = replace(REQUEST, end_of_wal=WalPosition(1, Lsn(end)), leader_history=history, essentials_only=is_urgent)
     manifest = await collector.take_capture(request, lambda *progress: None)
     assert manifest is not None
-    assert (manifest.divergence_lsn, manifest.files[0].kind == "control") == (divergence, is_urgent)
+    assert (manifest.divergence_lsn, manifest.files[0].path in FILES) == (divergence, is_urgent)
 
 
 @pytest.mark.parametrize(
@@ -346,7 +346,7 @@ async def test_worker_is_cancelled_and_then_abandoned(
     ended_s: int,
     is_cancelled: bool | None,
 ) -> None:
-    seen = []
+    seen: list[bool] = []
 
     async def call(purpose: str, run: Any, deadline_ms: None) -> None:
         await asyncio.sleep(duration_s)

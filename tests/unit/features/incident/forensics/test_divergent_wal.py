@@ -241,7 +241,7 @@ async def test_copy_needs_space_for_the_files_that_it_cannot_share(
     copied = ["PG_VERSION", "global/pg_control", "base/1/PG_VERSION", "pg_tblspc/8/1", *["base/1/9"] * (not is_shared)]
     needed_bytes = isolated_server.RESERVED_SPACE_BYTES + sum((data_dir / n).stat().st_blocks * 512 for n in copied)
     free_bytes = [0] if has_reflinks else [needed_bytes, needed_bytes - 1]
-    links = []
+    links: list[str] = []
 
     def copy_tree(source: Path, target: Path, excluded: object = (), is_linked: Any = bool) -> None:
         if source == data_dir:
@@ -311,7 +311,7 @@ async def test_opening_a_segment_is_progress_of_recovery(instance: Instance, mon
 async def test_evidence_is_durable_before_the_rewind(
     instance: Instance, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
 ) -> None:
-    synced = set()
+    synced: set[int] = set()
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
     encryptor = fake(encrypt=shutil.copyfileobj) if is_encrypted else None
     directory = Path((await analyze(instance, encryptor=encryptor)).evidence_dir)

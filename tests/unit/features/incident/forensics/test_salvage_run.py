@@ -66,7 +66,7 @@ class Copy:
             self.writes.append(RowWrite(xid, *locations))
             ended_lsn = END if "prepared_gid" in changes else lost.lsn
             if old is not None:
-                self.versions[old] = (*self.versions.get(old, (99, 0))[:2], ended_lsn)
+                self.versions[old] = (*self.versions.get(old, (99, 0, 0))[:2], ended_lsn)
             if new:
                 self.versions[new] = (xid, ended_lsn, 9999)
 

@@ -179,3 +179,10 @@ async def test_etcd_facts_are_those_that_were_observed(
     monkeypatch.setattr(etcd_inspection, "EtcdGateway", open_gateway)
     settings = DcsSettings(endpoints=("http://etcd:2379",)).model_copy(update={"user": user, "cert_file": "own"})
     assert await etcd_inspection.inspect_endpoint(settings, "e", "key", Timeouts()) == expected
+
+
+@in_simulated_time
+async def test_api_of_every_fenced_node_is_probed(cluster: Cluster) -> None:
+    cluster.topology = ClusterTopology("main", ("n1", "n2"))
+    cluster.report = fake(region=fake(role=RegionRole.FENCED), findings=())
+    assert [facts.subject for facts in (await cluster.collect()).listeners[:-1]] == ["n1 API", "n2 API"]

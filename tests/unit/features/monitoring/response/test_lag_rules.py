@@ -57,7 +57,7 @@ def control(write_rates: list[int], lag: int, finding: str = "replay_backlog") -
         standbys = {"n2": StandbyPosition(1000 + 20 * step, [finding]), "n3": StandbyPosition(step, ["replay_backlog"])}
         controller.update(2 * step, lsn, standbys)
         controller.update(2 * step + 1.9, 0, {})
-        slowdowns.append(controller.restriction and controller.restriction.slowdown)
+        slowdowns.append(None if controller.restriction is None else controller.restriction.slowdown)
     return slowdowns
 
 
@@ -83,3 +83,20 @@ def test_delay_aims_at_half_the_rate_of_replay_in_limited_steps() -> None:
 
 def test_futile_delay_pauses_for_ten_minutes_after_twenty_seconds_at_its_limit() -> None:
     assert control([50] * 318, 400)[3:] == [4, 12, 36, 108, *[200] * 10, *[None] * 300, 4]
+
+
+@pytest.mark.parametrize(
+    ("rate", "finding", "first_step", "is_delayed"),
+    [(12, "", 0, False), (12, "", 1, True), (12, "replay_conflict", 0, True), (0, "", 0, True)],
+    ids=["working", "new", "blocked", "stalled"],
+)
+def test_only_a_standby_that_is_known_to_work_prevents_the_delay(
+    rate: int, finding: str, first_step: int, is_delayed: bool
+) -> None:
+    controller = LagController(30)
+    for step in range(4):
+        standbys = {"slow": StandbyPosition(20 * step, ["replay_backlog"])}
+        if step >= first_step:
+            standbys["other"] = StandbyPosition(1000 + 2 * rate * step, [finding])
+        controller.update(2 * step, 1000 + 24 * step, standbys)
+    assert (controller.restriction is not None) == is_delayed

@@ -59,7 +59,7 @@ async def test_writers_are_sampled_for_a_second(answers: Answers) -> None:
 
 @in_simulated_time
 async def test_sequences_are_locked_in_batches_and_dropped_ones_are_omitted(answers: Answers) -> None:
-    sizes = []
+    sizes: list[int] = []
 
     def read_values(oids: list[int]) -> list[tuple[int, int]]:
         sizes.append(len(oids))
