@@ -19,3 +19,8 @@ def test_report_is_written_below_new_directories_or_its_failure_is_reported(tmp_
         assert (tmp_path / "a/b/report").read_text() == text
     with pytest.raises(HostEnvironmentError, match="report/inner"):
         page.write_report_file(tmp_path / "a/b/report/inner", "")
+
+
+def test_template_escapes_values_also_within_code_spans() -> None:
+    template = page.compile_template("{{ text }} {{ text | code }}")
+    assert template.render(text="`<a>`") == "`&lt;a&gt;` <code>&lt;a&gt;</code>"
