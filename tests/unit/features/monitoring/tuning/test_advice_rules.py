@@ -1,5 +1,6 @@
 """The thresholds of `holdfast check tuning` (docs/admin/advice.md), from both sides, and the SQL that it advises."""
 
+import asyncio
 import contextlib
 from dataclasses import replace
 from typing import Any
@@ -24,9 +25,10 @@ from holdfast.features.monitoring.advisor.facts import (
     XminHolder,
 )
 from holdfast.features.monitoring.advisor.types import IndexProposal
-from tests.support.agent.context import fake, returning
+from tests.support.agent.context import SIMULATED_TIME, fake, now_s, returning
 from tests.support.ha.builders import make_state
 from tests.support.ha.event_histories import event
+from tests.support.simulated_time import in_simulated_time
 
 MIB, GIB, PAGE, WEEK_S = 2**20, 2**30, 8192, 7 * 86_400
 RULES = [
@@ -486,3 +488,30 @@ async def test_newest_suggestion_is_offered_while_its_index_is_known_to_be_missi
         await operations.find_missing_index(cluster, "c3")
     cluster.read_cluster_state = returning(lambda: None)
     assert {s.status for s in await operations.read_indexes(cluster)} == {operations.SuggestionStatus.UNKNOWN}
+
+
+@pytest.mark.parametrize(("tables", "is_temporary"), [((), False), ((TABLE,), True), ((OLD,), False)])
+def test_wraparound_has_its_share_and_suspects_temporary_tables_if_no_other_is_old(
+    tables: tuple[Table, ...], is_temporary: bool
+) -> None:
+    (finding,) = find(build(*tables, databases=aged(2**30)))
+    assert ("(50.0%" in finding.message, "temporary" in finding.hint) == (True, is_temporary)
+    assert ('"t"' in finding.sql[0]) == (OLD in tables)
+
+
+@pytest.mark.parametrize(("is_paced", "times_s"), [(True, [0, 8, 40, 80]), (False, [0, 8, 16, 24])])
+@in_simulated_time
+async def test_paced_checks_work_a_fifth_of_the_time_after_ten_seconds(
+    monkeypatch: pytest.MonkeyPatch, is_paced: bool, times_s: list[int]
+) -> None:
+    began_s: list[float] = []
+
+    async def count_scans() -> None:
+        began_s.append(now_s() - 5)
+        await asyncio.sleep(8)
+
+    monkeypatch.setattr(advice, "time", SIMULATED_TIME)
+    reader = fake(read_server=returning(lambda: replace(SERVER, databases=(AGE,) * 4)), count_scans=count_scans)
+    await asyncio.sleep(5)
+    await advice.collect_facts(build(), "n2", returning(lambda database: reader), is_paced=is_paced)
+    assert began_s == times_s

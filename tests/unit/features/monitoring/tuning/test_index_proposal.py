@@ -12,7 +12,7 @@ from holdfast.features.monitoring.advisor.plan_conditions import (
     ScanFilter,
     parse_filter,
 )
-from holdfast.features.monitoring.advisor.proposal import find_seq_scans, propose_index
+from holdfast.features.monitoring.advisor.proposal import find_seq_scans, propose_index, verify_proposal
 from holdfast.features.monitoring.advisor.slow_statements import (
     STATEMENTS_MAX,
     StoppedStatementTracker,
@@ -93,6 +93,9 @@ def proposed(text: str, rows: float = 20, table: TableStats = ORDERS) -> tuple[s
         ("o.is_open", ScanFilter(unindexable_count=1)),
         ("(o.id = ANY (ARRAY[$1, o.shop]))", ScanFilter(unindexable_count=1)),
         ("((o.id = 1) AND (o.notes = '" + 5000 * "x" + "'))", ScanFilter(unindexable_count=1)),
+        ("(o.id < ALL ('{1,2}'::integer[]))", ScanFilter(unindexable_count=1)),
+        ("((p.at)::date = $1)", ScanFilter(unindexable_count=1)),
+        ("((o.id + 1) = $1)", ScanFilter(unindexable_count=1)),
         ("(NOT o.is_open)", ScanFilter(unindexable_count=1)),
     ],
 )
@@ -215,3 +218,65 @@ def test_proposal_round_trips_through_event_detail() -> None:
     assert result.cost_ratio > 100
     assert result.display_name == "public.orders (customer)"
     assert IndexProposal.from_detail(result.to_detail()) == result
+
+
+DISTINCT_VALUES = {"a": 1024, "b": 8, "c": 4, "d": 2, "same": 1, "ten": 9216, "r": 99, "s": 99}
+SMALLEST = TableStats(
+    "public",
+    "orders",
+    92_160,
+    1024 * 8192,
+    supports_concurrent_index=True,
+    columns=(
+        *(ColumnStats(name, "integer", True, count, width_bytes=4) for name, count in DISTINCT_VALUES.items()),
+        ColumnStats("wide", "text", True, 1024, null_fraction=0.5, width_bytes=256),
+    ),
+    indexes=(),
+)
+
+
+@pytest.mark.parametrize(
+    ("terms", "planned_rows", "key", "rows"),
+    [
+        (["a = 1"], 1, "a", 90),
+        (["a = 1"], 100, "a", 100),
+        (["a = ANY ($1)"], 1, "a", 900),
+        (["wide = 1"], 1, "wide", 45),
+        (["wide IS NULL"], 1, "wide", 46_080),
+        (["a IS NULL"], 0, "a", 1),
+        (["a = 1", "same = 1", "a > 0"], 1, "a", 90),
+        (["ten = 1", "b = 1", "r > 1"], 1, "ten", 10),
+        (["a = 1", "b = 1", "c = 1"], 1, "a b c", 2.8125),
+        (["b = 1", "c = 1", "d = 1", "wide IS NULL", "r > 1"], 1, "b c d", 1440),
+        (["a = 1", "r > 1", "r < 9"], 7, "a r", 7),
+        (["a = 1", "r > 1", "s > 1"], 7, "a r", 30),
+        (["a = 1", "r > 1", "unknown = 1"], 7, "a r", 30),
+        (["a = 1", "r > 1", "b <> 1"], 7, "a r", 30),
+        (["r > 1"], 999_999, "r", 92_160),
+    ],
+)
+def test_cost_and_size_follow_from_the_rows_that_the_key_selects(
+    terms: list[str], planned_rows: int, key: str, rows: float
+) -> None:
+    text = " AND ".join(f"(o.{term})" for term in terms)
+    result = propose_index("shop", scan(f"({text})", planned_rows) | {"Total Cost": 1e6}, [SMALLEST])
+    assert result is not None
+    assert result.columns == tuple(key.split())
+    assert result.cost_after == pytest.approx(0.5 + 4 * (min(rows, 1024) + 1) + 0.015 * rows)
+    assert result.size_bytes == pytest.approx(102_400 * (16 + (256 if key == "wide" else 8 * len(key.split()))), abs=1)
+
+
+@pytest.mark.parametrize(("cost", "is_kept"), [(25, True), (25.1, False)])
+def test_verified_index_must_make_the_plan_four_times_cheaper(cost: float, is_kept: bool) -> None:
+    proposal = IndexProposal("shop", "public", "t", ("a",), 100, 1, 0)
+    verified = replace(proposal, cost_after=cost, is_verified=True)
+    assert verify_proposal(proposal, {"Total Cost": cost}) == (verified if is_kept else None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "relationship", "outer_rows"),
+    [("Hash Join", "Inner", 50), ("Nested Loop", "InitPlan", 50), ("Nested Loop", "Inner", 0)],
+)
+def test_other_scans_count_once(kind: str, relationship: str, outer_rows: int) -> None:
+    plans = [scan("(o.id = 1)", outer_rows), scan("(o.id = 2)", relationship=relationship)]
+    assert [result.loops for result in find_seq_scans({"Node Type": kind, "Plans": plans})] == [1, 1]
