@@ -16,13 +16,13 @@ from holdfast.features.incident.analysis import ClientImpact, Incident, build_in
 from holdfast.features.incident.causes import _CAUSES_BY_RULE
 from holdfast.features.incident.commands.incident import _print_incident
 from holdfast.features.incident.outage import LostProxy
-from holdfast.features.incident.phases import PHASES
+from holdfast.features.incident.phases import PHASES, compute_phase_durations, find_phase_end_times
 from holdfast.features.incident.slo_impact import ServiceObjectives
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast_lab.drill.catalogue import CATALOGUE
 from holdfast_lab.drill.results.incident_reports import compare_causes
 from tests.support.cli.cluster import Output
-from tests.support.ha.event_histories import CREATED, SERVING, event, failover, switchover
+from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, switchover
 
 
 def held(at: int, proxy: str, epoch: int, **values: int) -> Event:
@@ -404,3 +404,14 @@ def test_summary_has_the_figures_of_the_clients(changes: dict[str, Any], clients
     impact = dataclasses.replace(ClientImpact((), 0, 9, 0, 0, 0), **changes)
     incident = dataclasses.replace(build_incident(PLAIN), impact=impact, lost_proxies=(LostProxy("p1", clients),))
     Output(incident.summary[2], "").shows(facts)
+
+
+def test_abandoned_epoch_counts_toward_its_unfinished_phase_and_skew_toward_none() -> None:
+    abandoned = failover(0, "n1", "n2", 2)[:5]
+    skewed = event(1040, "n1", "election.joined", 3)
+    events = [*abandoned, skewed, *(e for e in failover(1000, "n1", "n3", 3) if e.kind != "election.joined")]
+    durations = compute_phase_durations(events, began_at_ms=T0, epoch_before=1, acknowledged_at_ms=[T0, T0 + 1197])
+    assert durations == {"detect": 50, "elect": 10, "choose": 30 + 40, "promote": 960 + 60, "barrier": 40, "reroute": 7}
+    ends_ms = {name: at_ms - T0 for name, at_ms in find_phase_end_times(events, epoch_before=1).items()}
+    assert ends_ms == {"detect": 50, "elect": 1040, "choose": 1090, "promote": 1150, "barrier": 1190}
+    assert find_phase_end_times(events, epoch_before=3) == {}

@@ -12,6 +12,7 @@ from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.incident import operations
 from holdfast.features.incident.analysis import build_incidents
+from holdfast.features.incident.lost.operations import read_loss_assessment
 from holdfast.features.incident.slo_impact import ServiceObjectives
 from tests.support.agent.context import fake, returning
 from tests.support.ha.event_histories import CREATED, SERVING, failover
@@ -56,3 +57,12 @@ async def test_log_uses_the_sources_that_are_available(
     else:
         assert sources == [EVENTS, [], ["n1"], 5000, (), None]
         assert log.objectives == ServiceObjectives()
+
+
+@pytest.mark.parametrize(
+    ("state", "is_proved"), [(fake(epoch=3, region=None), True), (None, False), (DcsUnavailableError("down"), False)]
+)
+async def test_absence_of_loss_is_proved_only_with_the_current_epoch(state: object, is_proved: bool) -> None:
+    cluster = fake(read_cluster_state=returning(lambda: state), events=returning(lambda: EVENTS))
+    assessment, _ = await read_loss_assessment(cluster, [FIRST, SECOND], [])
+    assert assessment.nothing_lost == is_proved

@@ -394,3 +394,24 @@ async def test_capture_needs_no_control_file_but_a_writable_directory(
             await attempt
     collector.directory.unlink()
     assert await collector.take_capture(request, lambda *_: None) is not None
+
+
+@pytest.mark.parametrize(("limit_bytes", "sizes"), [(65_546, [10, 65_536]), (65_545, [10])])
+def test_log_limit_applies_to_the_logs_together_and_keeps_a_tail_of_64_kib(
+    job: CaptureJob, monkeypatch: pytest.MonkeyPatch, limit_bytes: int, sizes: list[int]
+) -> None:
+    monkeypatch.setattr(worker, "get_free_bytes", lambda path: 2**40)
+    write_tree(job.layout.log_dir, {"a.log": "a" * 70_000, "b.log": "b" * 10})
+    os.utime(job.layout.log_dir / "a.log", (1, 1))
+    manifest = capture(job, settings=CaptureSettings(server_log_bytes=limit_bytes))
+    assert [file.size_bytes for file in manifest.files if file.path.endswith(".log")] == sizes
+    assert list_missing(manifest) == []
+
+
+def test_newest_matching_capture_is_selected_or_the_choices_are_named(job: CaptureJob) -> None:
+    first = capture(job)
+    captures = [first, replace(first, epoch=3), replace(first, node="n2")]
+    choices = [("n1", 2), ("n1", None), (None, None)]
+    assert [operations.select_capture(captures, [], node, epoch) for node, epoch in choices] == captures
+    with pytest.raises(ConfigurationError, match=r"--node n2 --epoch 2 \(n3"):
+        operations.select_capture(captures, ["n3"], "n2", 3)

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import tarfile
 from contextlib import suppress
 from dataclasses import replace
@@ -188,3 +189,10 @@ def test_tables_with_long_or_similar_names_get_their_own_files(tmp_path: Path) -
     files.finish()
     stored = {str(path.relative_to(path.parents[1])) for path in tmp_path.glob("evidence/*/rows/*")}
     assert (len(stored), stored) == (4, set(files.build_result([], 0).files.values()))
+
+
+def test_finished_files_and_their_directories_are_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: set[int] = set()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    directory = Path(store(tmp_path).evidence_dir)
+    assert synced == {path.stat().st_ino for path in (directory, *directory.rglob("*"))}

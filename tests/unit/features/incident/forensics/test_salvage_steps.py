@@ -159,3 +159,9 @@ async def test_spool_takes_a_quarter_of_the_free_space_and_stays_failed(
 async def test_unusable_directory_is_an_error_of_the_host(tmp_path: Path) -> None:
     with pytest.raises(HostEnvironmentError, match="missing"):
         await Spool(tmp_path / "missing").run(list)
+
+
+def test_commit_that_ends_at_the_first_consistent_lsn_has_no_before_images() -> None:
+    entry = TransactionChanges(lost(), 0, 1, 1, (REL,), -1)
+    steps = [next(plan_salvage_steps([entry], {}, Lsn(first), Lsn(110))) for first in (109, 110)]
+    assert [step.has_before_images for step in steps] == [True, False]
