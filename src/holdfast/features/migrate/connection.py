@@ -19,7 +19,7 @@ def complete_dsn(dbname: str, proxies: Sequence[ProxyRecord], local_dsn: str = "
     Unless it or a PG* variable names a server, the defaults are ``local_dsn`` or else the proxies' read-write ports.
     """
     try:
-        given = conninfo_to_dict(dbname) if "=" in dbname or "://" in dbname else {"dbname": dbname or None}
+        given = conninfo_to_dict(dbname) if not dbname or "=" in dbname or "://" in dbname else {"dbname": dbname}
     except psycopg.ProgrammingError:  # its message may quote the password
         raise ConfigurationError("invalid --dbname: give a database name or a libpq connection string") from None
 
