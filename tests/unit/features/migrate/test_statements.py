@@ -1,9 +1,8 @@
-"""The transactions of a file, and the sizes of batches."""
+"""The transactions of a file."""
 
 import pytest
 
-from holdfast.features.migrate.pacing_rules import choose_batch_rows, choose_pause_ratio, estimate_p99_ms
-from holdfast.features.migrate.statements import abbreviate, list_settings, read_transactions
+from holdfast.features.migrate.statements import abbreviate, can_format, list_settings, read_transactions, split_script
 from holdfast.features.migrate.types import MigrationRefusedError
 
 SCRIPT = """-- Änderung
@@ -40,6 +39,13 @@ def test_file_is_divided_as_psql_runs_it() -> None:
         ("BEGIN;\n-- holdfast: batch\nDELETE FROM t; COMMIT", "cannot be divided"),
         ("-- holdfast: contarct\nDROP TABLE t", "is unknown"),
         ("DROP TABLE t; -- holdfast: contract\nSELECT 1", "misplaced"),
+        ("BEGIN; PREPARE TRANSACTION 'x'", "prepared"),
+        ("DISCARD ALL", "DISCARD"),
+        ("SAVEPOINT s", "needs a transaction block"),
+        ("-- holdfast: batch\nSELECT 1", "line 2: only UPDATE"),
+        ("SELECT 1;\nSELECT 2;\n-- holdfast: direct", "line 2: .*misplaced"),
+        ("SELECT -- holdfast: direct\n1", "misplaced"),
+        ("\nBEGIN;\nSELECT 1", "line 2"),
         ("SELECT 1;\0DROP TABLE t", "zero byte"),
     ],
 )
@@ -52,15 +58,36 @@ def test_password_is_not_shown() -> None:
     assert "hunter2" not in abbreviate("ALTER ROLE r PASSWORD 'hunter2'")
 
 
-def test_batches_grow_when_round_trips_are_slow() -> None:
-    rows = 100
-    for _ in range(20):
-        rows = choose_batch_rows(rows, work_s=0.2 + rows / 10_000, overhead_s=0.8, target_s=0.05)
-    assert 5000 < rows < 7000
+def test_long_statement_is_cut_at_the_width() -> None:
+    assert [abbreviate(sql, 8) for sql in ("SELECT\n 1", "SELECT 12")] == ["SELECT 1", "SELEC..."]
+    assert len(abbreviate("SELECT secret" + ", a" * 500)) == 100
+    block, single = read_transactions("BEGIN; END; BEGIN; SELECT 1; SELECT 2;\nSELECT 3; END; SELECT 4")
+    assert (block.line, block.describe(), single.describe()) == (1, "SELECT 1 (and 2 more)", "SELECT 4")
 
 
-def test_batches_follow_their_duration_and_the_clients_latency() -> None:
-    assert [choose_batch_rows(1000, work_s, 0, 0.05) for work_s in (0.001, 0.0625, 99)] == [2000, 800, 500]
-    counts = [90, 0, 0, 0, 0, 0, 0, 10]
-    assert (estimate_p99_ms(counts), estimate_p99_ms(counts, own_count=10), estimate_p99_ms([5])) == (100, 0, None)
-    assert [choose_pause_ratio(4, p99_ms, 100, 100) for p99_ms in (250, 100, 10, None)] == [8, 3.88, 3.88, 3.88]
+@pytest.mark.parametrize(
+    ("sql", "properties"),
+    [
+        ("SET client_encoding = 'UTF8'", "is_setting"),
+        ("RESET standard_conforming_strings", "is_setting"),
+        ("SELECT pg_catalog.set_config('a', 'b', false)", "is_setting takes_snapshot"),
+        ("SELECT set_config('a', f(), false)", "takes_snapshot runs_code is_procedural"),
+        ("COPY t FROM '/file'", "takes_snapshot runs_code"),
+        ("SET CONSTRAINTS ALL IMMEDIATE", "runs_code"),
+        ("COMMENT ON TABLE t IS 'client_encoding'", "takes_snapshot"),
+    ],
+)
+def test_statement_is_classified(sql: str, properties: str) -> None:
+    ((statement,),) = (transaction.statements for transaction in read_transactions(sql))
+    names = ("is_setting", "takes_snapshot", "runs_code", "is_procedural")
+    assert [name for name in names if getattr(statement, name)] == properties.split()
+
+
+def test_only_code_outside_a_block_may_commit_itself() -> None:
+    script = "DO 'BEGIN COMMIT; END'; CALL p(); DO 'BEGIN END'; SELECT 'commit;'; BEGIN; CALL p(); END"
+    assert [transaction.may_commit_itself for transaction in read_transactions(script)] == [True] * 2 + [False] * 3
+
+
+def test_expression_that_the_deparser_would_change_is_recognized() -> None:
+    statements = split_script("SELECT   a OR b; SELECT (a OR b) IS NULL")
+    assert [can_format(statement.node) for statement in statements] == [True, False]
