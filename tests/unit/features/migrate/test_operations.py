@@ -50,8 +50,9 @@ class Operator:
             yield migration
 
     async def run(self, script: str, name: str = "1.sql", **options: Any) -> State:
+        options.setdefault("direct", True)
         async with self.open() as migration:
-            return (await migration.run(name, script, **{"direct": True, **options})).state
+            return (await migration.run(name, script, **options)).state
 
     async def contract(self, script: str | Exception, **options: Any) -> State:
         async with self.open() as migration:
@@ -349,7 +350,7 @@ async def test_batches_continue_after_the_last_key_unless_the_statement_has_chan
 @pytest.fixture
 def rehearsals(operator: Operator, monkeypatch: pytest.MonkeyPatch) -> list[list[bool]]:
     """Make each DROP an online form, and provide whether each transaction of each rehearsal is marked as direct."""
-    marks = []
+    marks: list[list[bool]] = []
 
     async def plan(transaction: Transaction) -> PlannedTransaction:
         return PlannedTransaction(transaction, Method.PREBUILT if "DROP" in transaction.text else Method.AS_WRITTEN)

@@ -39,7 +39,8 @@ async def plan(database: ScriptedDatabase, script: str, size_bytes: int = 2 * MB
         "::pg_catalog.regclass::pg_catalog.oid": [(1,)],
         "SELECT nspname, relname FROM": [("public", "big")],
         "array_agg(attname": [("key", ["id"])],
-    } | database.answers
+        **database.answers,
+    }
     planner = Planner(mock.Mock(), await database.open_session(), mock.AsyncMock(), "")
     await planner.start([])
     with mock.patch.object(planner_module, "observe", observe):

@@ -15,14 +15,15 @@ from holdfast.features.migrate.check.types import QueryChange, Rehearsal, Rehear
 from holdfast.features.monitoring.statements.types import StatementStats
 from holdfast.postgres.isolated_server import NO_CONNECTIONS_PATH
 from tests.support.features.migrate.scripted import ScriptedDatabase, after, database, in_turn
+from tests.support.postgres.scripted import Rows
 from tests.support.procedures.interruption import refused, simulated
 
 __all__ = ["database"]
 
 RELATIONS = "c.relfilenode, i.indrelid"
 LOCKS = "SELECT relation, mode"
-BEFORE = [(1, "t", True, 11, None), (2, "t_i", False, 12, 1), (3, "u", True, 13, None), (4, "u_i", False, 14, 3)]
-AFTER = [
+BEFORE: Rows = [(1, "t", True, 11, None), (2, "t_i", False, 12, 1), (3, "u", True, 13, None), (4, "u_i", False, 14, 3)]
+AFTER: Rows = [
     *((1, "t", True, 21, None), (2, "t_i", False, 22, 1), *BEFORE[2:], (5, "new", True, 25, None)),
     *((6, "new_i", False, 26, 5), (7, "a_i", False, 27, 3), (8, "partitioned_i", False, 0, 3)),
 ]

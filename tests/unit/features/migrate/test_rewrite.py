@@ -86,7 +86,8 @@ async def test_first_five_holds_must_drain_and_a_failed_one_is_a_conflict(
     database: ScriptedDatabase, holds: list[dict[str, Any]]
 ) -> None:
     session = await database.open_session()
-    for session.conflict_count in (4, 5):
+    for conflict_count in (4, 5):
+        session.conflict_count = conflict_count
         await lock(session, create_cluster())
     common = {"database": "shop", "reprepare": True, "exempt_application": session.application_name}
     assert holds == [common | {"must_drain": True}, common | {"must_drain": False}]
@@ -147,7 +148,7 @@ async def test_log_is_applied_in_growing_paced_batches_and_at_once_after_a_viola
     shadow = Shadow(TABLE, set(), split_script("SELECT")[0], "t")
     rewrite = Rewrite(await database.open_session(), shadow, pacer, [], (1, 1, None), {})
     results: list[int | Exception] = [2000, errors.UniqueViolation(), 9000, errors.ExclusionViolation(), 2419]
-    limits = []
+    limits: list[int | None] = []
 
     async def apply_changes(limit: int | None = None) -> int:
         limits.append(limit)
@@ -169,7 +170,7 @@ async def test_each_node_needs_one_and_a_half_times_the_table_less_what_is_copie
 ) -> None:
     database.answers["pg_total_relation_size"] = [(1000 * 2**20, 100 * 2**20)]
     reports = {"n1": None, "n2": mock.Mock(health=None), "n3": mock.Mock(health=mock.Mock(data_space=None))}
-    reports["n4"] = mock.Mock(**{"health.data_space.free_bytes": free_mb * 2**20})
+    reports["n4"] = mock.Mock(health=mock.Mock(data_space=mock.Mock(free_bytes=free_mb * 2**20)))
     cluster = mock.Mock(fetch_reports=mock.AsyncMock(return_value=reports))
     with refused_if(is_refused, "n4", "1,399 MB", "1,400 MB", error=NoOnlineFormError):
         await check_space(cluster, await database.open_session(), [TABLE])

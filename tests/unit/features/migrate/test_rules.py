@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.features.migrate.foreign_keys import prove_key
+from holdfast.features.migrate.foreign_keys import prove_key, remove_foreign_keys
 from holdfast.features.migrate.forms import (
     Catalog,
     Check,
@@ -20,7 +20,7 @@ from holdfast.features.migrate.forms import (
 )
 from holdfast.features.migrate.rows import History, find_changed_columns
 from holdfast.features.migrate.rules import derive_form
-from holdfast.features.migrate.statements import Transaction, split_script
+from holdfast.features.migrate.statements import Transaction, format_statement, split_script, with_commands
 from holdfast.features.migrate.types import Method, NoOnlineFormError
 from tests.support.procedures.interruption import refused
 
@@ -46,7 +46,8 @@ def effect(sql: str, before: Catalog | None = None, after: Catalog | None = None
     (statement,) = split_script(sql)
     if before is None:
         return Effect(statement, **facts)
-    return Effect(statement, **{"target": T, **facts}, before=before, after=after or before)
+    facts.setdefault("target", T)
+    return Effect(statement, before=before, after=after or before, **facts)
 
 
 def slow(sql: str, before: Catalog | None = None, after: Catalog | None = None, **facts: Any) -> Effect:
@@ -129,6 +130,8 @@ ADD_KEY = slow("ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES parent", catalog(),
 INVALID = catalog(constraints=(KEY._replace(is_valid=False),))
 REFERENCED = catalog(constraints=(KEY._replace(table=PARENT, referenced_table=T),))
 PARTITIONED = replace(catalog(), has_children=True)
+REQUIRED = catalog(check("", 1), a={"is_not_null": True})
+FILLED = catalog(check("", 3), check("k", 1), constraints=CHECKED.constraints, c={"is_not_null": True})
 TRIGGER = effect("CREATE TRIGGER g AFTER UPDATE ON t EXECUTE FUNCTION f()")
 FORMS: dict[str, tuple[Any, ...]] = {
     "index of an old column": (Method.PREBUILT, ADD_C, index(before=WITH_C)),
@@ -145,6 +148,40 @@ FORMS: dict[str, tuple[Any, ...]] = {
     "type with a new check": (
         Method.PREBUILT,
         slow("ALTER TABLE t ALTER b TYPE int4, ADD CHECK (a > 0)", None, CHECKED),
+    ),
+    "check beside a filled column": (
+        Method.PREBUILT,
+        slow("ALTER TABLE t ADD c int NOT NULL DEFAULT 1, ADD CHECK (a > 0)", None, FILLED),
+    ),
+    "check beside an empty column": (
+        Method.SHADOW,
+        slow("ALTER TABLE t ADD c int NOT NULL, ADD CHECK (a > 0)", None, FILLED),
+    ),
+    "type with a replaced check": (
+        Method.PREBUILT,
+        slow(
+            "ALTER TABLE t DROP CONSTRAINT k, ALTER b TYPE int4, ADD CONSTRAINT k CHECK (a > 0)",
+            CHECKED,
+            replace(CHECKED, constraints=(CHECKED.constraints[0]._replace(oid=10),)),
+        ),
+    ),
+    "change of a required constant": (Method.SHADOW, *(slow(f"UPDATE t SET a = {n}", REQUIRED) for n in "12")),
+    "change of a required value": (None, *(slow(f"UPDATE t SET a = {n}", REQUIRED) for n in "b2")),
+    "change of a required null": (None, *(slow(f"UPDATE t SET a = {n}", REQUIRED) for n in ("NULL", "2"))),
+    "change of unchecked values": (Method.SHADOW, *(slow(f"UPDATE t SET {c} = 1", CHECKED) for c in "ba")),
+    "removal of a pending check": (
+        None,
+        slow("UPDATE t SET a = 1", CHECKED),
+        slow("ALTER TABLE t DROP CONSTRAINT k, ADD CONSTRAINT k CHECK (a < 0)", CHECKED),
+    ),
+    "use of a value with the default collation": (
+        Method.SHADOW,
+        *(slow(f"UPDATE t SET {change}", catalog(a={"collation": 0})) for change in ("a = 1", "b = a")),
+    ),
+    "conversion of an enforced key": (
+        Method.PREBUILT,
+        index(),
+        effect("ALTER TABLE t ALTER a TYPE int8 USING a + 1", REFERENCED),
     ),
     "no table": (None, slow("VACUUM FULL t", target=0)),
     "rewrite of a new table": (None, replace(rewrite(), target=NEW, rewritten=frozenset({NEW}))),
@@ -307,3 +344,57 @@ def test_key_that_is_added_again_needs_only_a_query(old: dict[str, Any], is_enfo
     proof = prove_key(KEY, [KEY._replace(**old)], TABLES, {T: History(catalog())})
     assert proof is not None
     assert (not proof.create, not proof.drop, bool(proof.violations)) == (is_enforced, is_enforced, True)
+
+
+def test_foreign_key_of_a_new_column_is_removed_with_its_attributes() -> None:
+    (statement,) = split_script("ALTER TABLE t ADD c int REFERENCES p DEFERRABLE UNIQUE INITIALLY DEFERRED")
+    rest = format_statement(with_commands(statement.node, remove_foreign_keys(statement)))
+    assert rest == "ALTER TABLE t ADD COLUMN c int UNIQUE INITIALLY DEFERRED"
+
+
+def test_only_a_column_that_becomes_required_gets_a_check() -> None:
+    before = catalog(b={"is_not_null": True})
+    after = catalog(a={"is_not_null": True}, b={"is_not_null": True})
+    (item,) = derive(slow("ALTER TABLE t ALTER a SET NOT NULL", before, after)).prebuilt
+    assert '"a" IS NULL' in item.violations
+
+
+@pytest.mark.parametrize(
+    ("action", "before", "is_copied"),
+    [
+        ("DROP CONSTRAINT k", CHECKED, True),
+        ("DROP CONSTRAINT fk", catalog(constraints=(KEY,)), False),
+        ("DROP CONSTRAINT k", catalog(constraints=(CHECKED.constraints[0]._replace(is_valid=False),)), False),
+        ("RENAME CONSTRAINT k TO x", CHECKED, True),
+        ("RENAME CONSTRAINT fk TO x", catalog(constraints=(KEY,)), False),
+        ("RENAME fk TO x", catalog(constraints=(KEY,)), True),
+    ],
+)
+def test_copy_is_not_altered_for_a_constraint_that_it_gets_in_the_swap(
+    action: str, before: Catalog, is_copied: bool
+) -> None:
+    first = effect(f"ALTER TABLE t {action}", before, catalog() if "DROP" in action else before)
+    assert (first.statement in derive(first, rewrite()).shadows[0].statements) is is_copied
+
+
+def test_statements_are_composed_over_the_original_row_and_keep_the_errors_of_lost_values() -> None:
+    script = ("UPDATE t SET a = b + 1", "UPDATE t SET b = a", "UPDATE t SET a = 0")
+    (shadow,) = derive(*map(slow, script)).shadows
+    first = 'CAST((("b") + 1) AS integer)'
+    assert {name: value.sql for name, value in shadow.values.items()} == {"a": "0", "b": f"({first})"}
+    assert [first in condition for condition in shadow.deletions] == [True]
+
+
+@pytest.mark.parametrize(("name", "is_prepared"), [("e", True), ("s.e", True), ("other.e", False)])
+def test_new_enum_type_of_a_copy_is_created_beforehand_and_then_moved(name: str, is_prepared: bool) -> None:
+    creation = effect("CREATE TYPE s.e AS ENUM ('x')", enum_schema="s")
+    plan = derive(creation, rewrite(f"ALTER TABLE t ALTER b TYPE {name}"))
+    (statement,) = map(format_statement, plan.shadows[0].statements.values())
+    assert len(plan.types) == (creation.statement in plan.replacements) == is_prepared
+    for schema, sql in plan.types.items():
+        assert (sql, statement.endswith(f" {schema}.e")) == (f"CREATE TYPE {schema}.e AS ENUM ('x')", True)
+
+
+def test_foreign_key_to_a_partitioned_table_cannot_follow_a_drop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(TABLES, PARENT, Table("public", "parent", "p"))
+    assert (find_method(ADD_KEY), find_method(effect("DROP TABLE x"), ADD_KEY)) == (Method.PREBUILT, None)

@@ -3,25 +3,29 @@
 import contextlib
 import itertools
 import os
+import signal
 import zipfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import psutil
 import pytest
 
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.features.upgrade.local import checks, package
 from holdfast.features.upgrade.local import directories as directories_module
-from holdfast.features.upgrade.local.directories import UpgradeDirectories
+from holdfast.features.upgrade.local.directories import UpgradeDirectories, _kill_pg_upgrade
 from holdfast.features.upgrade.local.types import FinalWal, Stage
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.system.orphans import OWNER_VARIABLE
 from tests.support.features.upgrade import in_place
 from tests.support.ha.builders import at
 from tests.support.postgres.files import SHUT_DOWN, Tree, name_segment, pack_control, read_tree, write_tree
-from tests.support.procedures.interruption import refused, simulated
+from tests.support.procedures.interruption import lasting, refused, simulated
 
 CONVERTED = replace(in_place.CONVERTED, system_identifier="8", old_major=15, major=18)
 FINAL_WAL = FinalWal(at(1, 1), "", 0, (1,))
@@ -255,3 +259,33 @@ async def test_estimate_adds_the_large_objects_and_the_copied_files_to_the_trial
     workload.add_transaction_status(tmp_path)
     assert workload == checks.Workload(4000, 60 * 2**20, {"lib"})
     assert workload.estimate_downtime_s(10) == pytest.approx(13 + 2 + 2)
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+@simulated
+async def test_only_the_upgrades_own_postmaster_is_asked_to_stop_and_is_killed_if_it_is_stuck(
+    tmp_path: Path, is_stuck: bool
+) -> None:
+    own = mock.Mock(pid=1, cmdline=lambda: ["-b"])
+    others = [mock.Mock(cmdline=list), mock.Mock(cmdline=own.cmdline)]
+    others[1].parent.return_value = own
+    processes = [mock.Mock(cmdline=mock.Mock(side_effect=psutil.NoSuchProcess(2))), own, *others]
+    own.send_signal = mock.Mock(side_effect=lambda _: None if is_stuck else processes.clear())
+    kill = mock.AsyncMock(side_effect=lambda *_: processes.clear())
+    replacements: dict[str, Any] = {"kill_server_processes": kill, "DiskExecutor": mock.Mock(), "_POLL_S": 1}
+    with (
+        mock.patch.multiple(directories_module, find_server_processes=lambda _: list(processes), **replacements),
+        mock.patch.object(directories_module, "ProgramActivity", return_value=mock.Mock(sample=int)),
+        lasting(Timeouts().start_timeout_ms / 1000 if is_stuck else 0, 3),
+    ):
+        await create_node(tmp_path).stop_old_server()
+    own.send_signal.assert_called_with(signal.SIGINT)
+    assert (kill.called, any(process.send_signal.called for process in others)) == (is_stuck, False)
+
+
+@pytest.mark.parametrize(("cwd", "owner", "is_killed"), [("/w", "/w", True), ("/w", "/x", False), ("/x", "/w", False)])
+def test_only_a_program_of_this_upgrade_is_killed(cwd: str, owner: str, is_killed: bool) -> None:
+    process = mock.Mock(cwd=lambda: cwd, environ=lambda: {OWNER_VARIABLE: owner})
+    hidden = [mock.Mock(cwd=mock.Mock(side_effect=error)) for error in (psutil.AccessDenied(), psutil.NoSuchProcess(2))]
+    with mock.patch.object(psutil, "process_iter", return_value=[*hidden, process]):
+        assert _kill_pg_upgrade(Path("/w")) is process.kill.called is is_killed

@@ -131,6 +131,18 @@ async def test_failed_start_shows_the_end_of_the_log_and_an_earlier_upgrade_prev
     assert "--to 15" in refusal.fix
 
 
+@pytest.mark.parametrize(("mode", "options"), [("0700", ()), ("0750", ("--allow-group-access",))])
+@simulated
+async def test_new_cluster_keeps_the_access_of_the_group(
+    host: ScriptedHost, source: mock.AsyncMock, mode: str, options: tuple[str, ...]
+) -> None:
+    source.read_server.return_value.settings["data_directory_mode"] = mode
+    upgrade = NodeUpgrade(host.settings, OLD, NEW)
+    with mock.patch.object(Workspace, "initialize", mock.AsyncMock()) as initialize:
+        await upgrade.prepare()
+    assert (initialize.call_args.args[3:], upgrade.directories.read_stage()) == (options, Stage.PREPARED)
+
+
 @pytest.fixture
 def stopped(host: ScriptedHost, monkeypatch: pytest.MonkeyPatch) -> NodeUpgrade:
     """Provide a primary that has stopped on timeline 2, and whose switch of segments ends two segments later."""
@@ -154,10 +166,13 @@ def stopped(host: ScriptedHost, monkeypatch: pytest.MonkeyPatch) -> NodeUpgrade:
     return upgrade
 
 
-async def test_conversion_keeps_the_final_wal_for_its_repositories_and_is_done_once(stopped: NodeUpgrade) -> None:
+async def test_conversion_keeps_the_final_wal_for_its_repositories_and_is_done_once(
+    host: ScriptedHost, stopped: NodeUpgrade
+) -> None:
     with mock.patch("time.time", return_value=12.5):
         converted = await stopped.convert(3)
     assert await stopped.convert(3) == converted
+    assert host.server.spawn.call_args_list[0].args[0].items() >= {("archive_library", ""), ("archive_mode", "on")}
     final_wal = stopped.directories.read_progress().final_wal
     assert final_wal is not None
     assert (final_wal.history, final_wal.stopped_ms, final_wal.repositories) == ("1", 12500, (2,))

@@ -117,6 +117,7 @@ async def test_interrupted_installation_keeps_the_agent_waiting_and_is_registere
     register = mock.AsyncMock(side_effect=[InterruptedError, None])
     await node.complete(SERVER, {"work_mem": "1"}, 5)
     assert f"--next-wal-file={name_segment(5, 0)}" in host.commands["pg_resetwal"]
+    assert not node.old_dir.exists()
     with pytest.raises(InterruptedError):
         await node.install(register)
     assert node.layout.restore_marker.exists()

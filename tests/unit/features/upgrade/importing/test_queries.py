@@ -163,6 +163,7 @@ async def test_table_is_copied_again_if_it_is_stranded_twice_in_a_row(servers: S
         ({objects.DATABASES: list_databases("postgres")}, False, ["shop was dropped"], 0),
         ({objects.DATABASES: list_databases("crm", "postgres", "shop")}, False, ["--exclude crm"], 0),
         ({objects.ROLES: list_roles("app", "allowed", "report")}, False, ["--without-password report"], 0),
+        ({objects.EXTENSION_TABLES: [("cron", "jobs", 1, [], "", True)]}, False, ["postgres.jobs"], 0),
         ({objects.PREPARED_TRANSACTIONS: [("gid",)]}, True, ["gid"], 0),
         ({objects.STARTING_SESSIONS: [(1,)]}, False, ["--terminate"], 3),
         (SESSION, False, ["process 42"], 3),
@@ -173,14 +174,14 @@ async def test_table_is_copied_again_if_it_is_stranded_twice_in_a_row(servers: S
 async def test_cutover_is_refused_for_what_it_would_lose(
     servers: ScriptedImport, answers: dict[str, Answer], terminates: bool, facts: list[str], duration_s: int
 ) -> None:
-    terminations: list[bool] = []
+    terminate = mock.Mock(return_value=[])
     async with begun() as importer:
         servers.source.answers |= answers
-        servers.source.answers["pg_terminate_backend"] = lambda _, pid, flag: [(terminations.append(flag),)]
+        servers.source.answers["pg_terminate_backend"] = terminate
         with lasting(duration_s, 0.3):
             check = await importer.check_cutover(["allowed"], terminates)
     assert all(fact in str(refusal) for fact, refusal in zip(facts, check.refusals, strict=True))
-    assert not any(terminations)
+    assert not any(call.args[-1] for call in terminate.call_args_list)
 
 
 @pytest.mark.parametrize(
@@ -303,3 +304,15 @@ async def test_abort_without_the_source_leaves_it_alone_and_says_what_remains(
     assert bool(servers.source.statements) == servers.source.count("DROP PUBLICATION") == (not without_source)
     drops = ('DROP DATABASE "shop"', 'DROP ROLE IF EXISTS "app"', "DROP SUBSCRIPTION")
     assert [servers.cluster.count(drop) for drop in drops] == [1, 1, 0]
+
+
+@simulated
+async def test_check_finds_new_rows_of_an_extension_and_notices_a_dropped_role(servers: ScriptedImport) -> None:
+    servers.source.answers[objects.ROLES] = list_roles("app", "former")
+    async with begun() as importer:
+        servers.source.answers[objects.ROLES] = list_roles("app")
+        table = ("cron", "jobs", 1, [], "", True)
+        servers.source.answers[objects.EXTENSION_TABLES] = lambda database: [table] if database == "shop" else []
+        check = await importer.check_cutover([], terminates=False)
+    assert ["shop.jobs" in refusal.problem for refusal in check.refusals] == [True]
+    assert "former" in check.notices[-1]

@@ -53,6 +53,9 @@ def test_slow_copy_works_and_restarting_workers_do_not() -> None:
     assert rules.is_working([copying], [replace(copying, copied_tables=1, copy_pids=[])])
     assert not rules.is_working([copying], [replace(copying, copy_pids=[12], copying_bytes=1)])
     assert not rules.is_working([copying], [replace(copying, apply_pid=12)])
+    assert not rules.is_working([copying], [replace(copying, tables=3, copied_tables=1, copy_pids=[])])
+    complete = replace(copying, copied_tables=2, copy_pids=[])
+    assert rules.is_working([complete], [complete])
     stopped = replace(copying, copied_tables=2, apply_pid=None)
     assert not rules.is_working([stopped], [stopped])
 
@@ -128,3 +131,13 @@ def test_progress_shows_a_copy_and_a_problem_only_if_there_is_one() -> None:
     idle = DatabaseProgress("shop", 2, 1, 0, 0, 10, [], False, 0, 0)
     samples = idle, replace(idle, copying_bytes=1), replace(idle, apply_pid=None), replace(idle, is_slot_lost=True)
     assert [len(rules.describe_progress(sample).split(", ")) for sample in samples] == [3, 4, 4, 1]
+
+
+def test_object_gets_exactly_the_privileges_of_the_source() -> None:
+    grants = [(None, "SELECT", False), ("postgres", "UPDATE", True)]
+    assert list(rules.build_ownership("X", "app", None, grants))[2:] == [
+        'REVOKE ALL ON X FROM PUBLIC, "app"',
+        "GRANT SELECT ON X TO PUBLIC ",
+        'GRANT UPDATE ON X TO "imported_postgres" WITH GRANT OPTION',
+    ]
+    assert len(list(rules.build_ownership("X", "app", None, None))) == 2
