@@ -1,6 +1,7 @@
 """A database without a server, for real migration sessions in simulated time. It knows only transactions."""
 
 import asyncio
+import contextlib
 import inspect
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
@@ -104,6 +105,9 @@ class _Connection:
         """Do nothing."""
 
     remove_notice_handler = add_notice_handler
+
+    def transaction(self, **_: object) -> contextlib.nullcontext[None]:
+        return contextlib.nullcontext()
 
     async def close(self) -> None:
         self._end("aborted")

@@ -11,7 +11,7 @@ from holdfast.features.migrate import planner as planner_module
 from holdfast.features.migrate.forms import Effect, PlannedTransaction
 from holdfast.features.migrate.planner import Planner
 from holdfast.features.migrate.statements import Statement, read_transactions
-from holdfast.features.migrate.types import BlockingError, MigrationRefusedError
+from holdfast.features.migrate.types import BlockingError, Method, MigrationRefusedError
 from tests.support.features.migrate.scripted import ScriptedDatabase, database
 from tests.support.postgres.scripted import Rows
 from tests.support.procedures.interruption import refused, simulated
@@ -22,7 +22,9 @@ MB = 2**20
 BATCH = "-- holdfast: batch\n"
 
 
-async def plan(database: ScriptedDatabase, script: str, size_bytes: int = 2 * MB) -> PlannedTransaction:
+async def plan(
+    database: ScriptedDatabase, script: str, size_bytes: int = 2 * MB, dumps: tuple[str, str] = ("", "")
+) -> PlannedTransaction:
     """Plan a transaction. A statement reads table big if it names it, and locks it unless it is a query."""
     lock = (1, "ACCESS EXCLUSIVE")
 
@@ -41,7 +43,8 @@ async def plan(database: ScriptedDatabase, script: str, size_bytes: int = 2 * MB
         "array_agg(attname": [("key", ["id"])],
         **database.answers,
     }
-    planner = Planner(mock.Mock(), await database.open_session(), mock.AsyncMock(), "")
+    scratch = mock.Mock(clone=contextlib.nullcontext, dump=mock.AsyncMock(side_effect=dumps))
+    planner = Planner(mock.Mock(), await database.open_session(), scratch, "")
     await planner.start([])
     with mock.patch.object(planner_module, "observe", observe):
         return await planner.plan(*read_transactions(script))
@@ -141,3 +144,42 @@ async def test_batches_that_could_differ_from_one_statement_are_refused(
     database.answers |= answers
     with refused(fact, error=MigrationRefusedError) if fact else contextlib.nullcontext():
         await plan(database, BATCH + sql)
+
+
+@pytest.fixture
+def _derive_any_form(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each slow transaction a form whose trial succeeds."""
+    monkeypatch.setattr(planner_module, "derive_form", lambda t, *_: PlannedTransaction(t, Method.PREBUILT))
+    monkeypatch.setattr(planner_module, "check_database", mock.AsyncMock())
+    monkeypatch.setattr(Planner, "_try", mock.AsyncMock())
+
+
+@pytest.mark.usefixtures("_derive_any_form")
+@pytest.mark.parametrize(
+    ("online_dump", "difference"),
+    [("-- a\nA\nB", None), ("-- b\n\nA\nB", None), ("-- a\nA", "`B`"), ("-- a\nA\nB\n  C", "`C`")],
+)
+@simulated
+async def test_form_is_accepted_only_if_the_schema_differs_at_most_in_comments(
+    database: ScriptedDatabase, online_dump: str, difference: str | None
+) -> None:
+    with refused(difference, error=BlockingError) if difference else contextlib.nullcontext():
+        assert (await plan(database, "CLUSTER big", 9 * MB, ("-- a\nA\nB", online_dump))).is_online
+
+
+@pytest.mark.usefixtures("_derive_any_form")
+@pytest.mark.parametrize(
+    ("script", "lock_count", "has_warning"),
+    [
+        ("CLUSTER big", 0, False),
+        ("BEGIN; SET CONSTRAINTS ALL IMMEDIATE; CLUSTER big; END", 1, False),
+        ("BEGIN; CLUSTER big; DELETE FROM big; END", 1, True),
+        ("BEGIN; DELETE FROM t; CLUSTER big; END", 0, False),
+    ],
+)
+@simulated
+async def test_online_block_takes_its_locks_first_unless_a_write_precedes_the_slow_work(
+    database: ScriptedDatabase, script: str, lock_count: int, has_warning: bool
+) -> None:
+    online = await plan(database, script)
+    assert (online.is_online, len(online.locks), bool(online.warning)) == (True, lock_count, has_warning)
