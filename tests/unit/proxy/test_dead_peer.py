@@ -1,10 +1,14 @@
 """An unreachable host is distinguished from a peer that is not reading."""
 
+import asyncio
+import socket
 import struct
+from typing import Any
 
 import pytest
 
-from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, DeadPeerDetector
+from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, DeadPeerDetector, probe_peer
+from tests.support.simulated_time import in_simulated_time
 
 PAUSE_MS = 1000
 
@@ -42,3 +46,42 @@ def test_responsive_or_idle_peer_is_not_dead(seen: bytes) -> None:
 def test_data_sent_after_an_idle_period_gets_time_to_be_acknowledged() -> None:
     detector = DeadPeerDetector()
     assert not any(detector.check_dead(info(0, 1, last_ms), PAUSE_MS) for last_ms in (9000, 900, 9000, 900, 9000, 900))
+
+
+class ProbedSocket:
+    """A socket whose peer is ``s``ilent, ``r``etransmitting or ``i``dle at each check, or that is ``c``losed."""
+
+    family = socket.AF_INET
+
+    def __init__(self, states: str) -> None:
+        self.states = list(states)
+        self.options = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 6}
+
+    def fileno(self) -> int:
+        return -1 if self.states[0] == "c" else 0
+
+    def setsockopt(self, level: int, option: int, value: int) -> None:
+        self.options[option] = value
+
+    def getsockopt(self, level: int, option: int, size_bytes: int = 0) -> object:
+        if option != socket.TCP_INFO:
+            return self.options[option]
+        probes, age_ms = {"s": (2, 3000), "r": (2, 2999), "i": (1, 9000)}[self.states.pop(0)]
+        return struct.pack("=3xB20xI28xI", probes, 0, age_ms)
+
+
+@pytest.mark.parametrize(
+    ("states", "dead_s", "is_restored"),
+    [("sss", [9], False), ("isss", [12], False), ("iiii", [], True), ("iiirrsi", [], True), ("ss", [], False)],
+)
+@in_simulated_time
+async def test_probe_ends_when_the_peer_is_dead_or_has_answered(
+    states: str, dead_s: list[float], is_restored: bool
+) -> None:
+    sock: Any = ProbedSocket(states + "c")
+    own_options = dict(sock.options)
+    reports: list[float] = []
+    for _ in range(2):
+        probe_peer(sock, 9000, lambda: reports.append(asyncio.get_running_loop().time()))
+    await asyncio.sleep(60)
+    assert (reports, sock.options == own_options, sock.states) == (dead_s, is_restored, ["c"])

@@ -3,7 +3,10 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
+
 from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
+from tests.support.simulated_time import in_simulated_time
 
 
 async def test_logins_proceed_in_order_and_in_small_batches() -> None:
@@ -58,3 +61,25 @@ async def test_oldest_login_of_a_storm_finishes_before_the_newest_begins() -> No
 async def test_logins_with_very_many_steps_do_not_starve_a_newer_one() -> None:
     order = await run_storm([1000, 1000, 8])
     assert order[:200].count(2) == 8
+
+
+@pytest.mark.parametrize(
+    ("queues", "is_enabled", "peak", "end_s"),
+    [([99], True, 0, None), ([100], True, 100, 20), ([101, 100], True, 101, 30), ([100], False, 0, None)],
+)
+@in_simulated_time
+async def test_storm_is_reported_until_a_whole_period_has_had_no_long_queue(
+    queues: list[int], is_enabled: bool, peak: int, end_s: int | None
+) -> None:
+    loop = asyncio.get_running_loop()
+    events: list[tuple[str, float]] = []
+    throttle = LoginThrottle(record_event=lambda kind, rule, detail: events.append((kind, loop.time())))
+    throttle.is_enabled = is_enabled
+    for length in queues:
+        for _ in range(length):
+            throttle.enqueue(loop.create_future(), 0)
+        await asyncio.sleep(12)
+    assert throttle.storm_waiters == peak
+    await asyncio.sleep(30)
+    assert events == ([("response.started", 0), ("response.ended", end_s)] if peak else [])
+    assert throttle.storm_waiters == 0
