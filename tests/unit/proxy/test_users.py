@@ -182,3 +182,11 @@ def test_credentials_are_merged_by_user_and_database_while_a_session_holds_them(
     assert not shared.pauses
     del shared
     assert users.get_credentials({"user": "a"}).ldap_password is None
+
+
+def test_changed_plain_password_of_a_queried_user_replaces_the_old_one() -> None:
+    users = UserRegistry({})
+    users.update_queried_user("a", "old")
+    assert accepts(users, "a", "old")
+    users.update_queried_user("a", "new")
+    assert (accepts(users, "a", "old"), accepts(users, "a", "new")) == (False, True)

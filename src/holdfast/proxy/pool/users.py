@@ -245,6 +245,8 @@ class UserRegistry:
         elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
             user.password = fetched.password
             user.secret = fetched.secret
+            if fetched.password is not None:  # `_derive` would return the keys of the former password
+                user.keys = {}
         user.valid_until_s = valid_until_s
         user.fetched_s = time.monotonic()
         user.access = access
