@@ -336,6 +336,16 @@ def test_unconfirmed_login_is_held_and_a_slow_server_gets_more_time(
     assert (counters.statements_held, counters.holds_failed, sim.endpoint.held_count) == (1, 1, 0)
 
 
+def test_confirmations_share_only_a_request_from_after_their_login(sim: SimulatedProxy, agents: AgentScript) -> None:
+    agents.set(n1=[ROLE])
+    agents.delay_s = 0.1
+    began_s = sim.loop.time()
+    for pause_s, since_s in ((0.01, -1), (0.01, -1), (0.09, 0), (1, 0.01)):
+        sim.start(sim.endpoint.auth_query.refresh_from(find_target(sim), "app", began_s + since_s, 1000))
+        sim.advance(pause_s)
+    assert agents.times_ms == [0, 20]
+
+
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [

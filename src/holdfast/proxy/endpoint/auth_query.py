@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import structlog
@@ -168,11 +169,16 @@ class AuthQueryRunner:
         if task is None or created_s <= since_s:
             task = asyncio.create_task(self._fetch_from(url, name, timeout_ms), name="login-confirmation")
             self._confirmations[key] = time.monotonic(), task
-            task.add_done_callback(lambda _: self._confirmations.pop(key, None))
+            task.add_done_callback(partial(self._forget_confirmation, key))
         role = await asyncio.shield(task)
         if role is not None:
             self._store(name, role)
         return role is not None
+
+    def _forget_confirmation(self, key: tuple[str, str], task: asyncio.Task[RoleLookup | None]) -> None:
+        _, newest = self._confirmations.get(key, (None, None))
+        if newest is task:
+            del self._confirmations[key]
 
     async def _fetch_from(self, url: str, name: str, timeout_ms: int) -> RoleLookup | None:
         token = self._endpoint.routing.auth_token or ""
