@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.role_lookup import HbaRule, LoginAttempt, LoginCheckResult, RoleAccess, RoleLookup
 from holdfast.core.model.role_version import UNKNOWN_ROLE_VERSION, RoleVersion
 from holdfast.core.pgwire import messages as m
@@ -47,14 +48,16 @@ from tests.support.proxy.simulated_endpoint import (
     finish,
     logins,
 )
-from tests.support.proxy.simulated_proxy import SimulatedProxy, sim
+from tests.support.proxy.simulated_proxy import POOLED, SimulatedProxy, sim
 
 __all__ = ["agents", "logins", "sim"]
 
 KEYS = derive_keys("pw", b"salt", 1)
 SECRET = KEYS.to_secret().to_stored()
 NEW_SECRET = derive_keys("new", b"salt", 1).to_secret().to_stored()
-RULE = HbaRule(line=1, type="host", databases=("all",), users=("all",), networks=("0.0.0.0/0",), method="md5")  # type: ignore[arg-type]
+RULE = HbaRule.model_validate(
+    {"line": 1, "type": "host", "databases": ["all"], "users": ["all"], "networks": ["0.0.0.0/0"], "method": "md5"}
+)
 LDAP_RULE = RULE.model_copy(update={"method": "ldap", "directory": "d"})
 ATTEMPT = LoginAttempt(ip_address("192.0.2.1"), "app", "app", frozenset({"app"}), False)
 LOGIN = StartupMessage(0, APP, ())
@@ -296,6 +299,7 @@ PROVED = {"has_sent_proof": True}
         ([503], {"keys": None, "match": None}, PROVED, False),
         ([503], {"role": RoleVersion(2, "")}, PROVED, FAILED),
         ([503], {}, DOWN, False),
+        ([503], {}, ProtocolViolationError(), False),
         ([503], {}, ServerRefusedError(m.fatal("28P01", "wrong")), FAILED),
         ([503], {}, CredentialsRefusedError(m.fatal("28P01", "wrong")), FAILED),
         ([503], {}, ServerRefusedError(m.fatal("3D000", "absent")), "ServerRefusedError 3D000"),
@@ -318,6 +322,8 @@ def test_server_confirms_a_login_only_if_it_has_checked_the_proof(
     agents.set(n1=answers)
     logins.set(n1=[server])
     assert finish(sim, make_login(**changes).try_verify(sim.endpoint))[0] == expected
+    assert agents.headers == {"Authorization": "Bearer token"}
+    assert not logins.nodes or (logins.parameters, logins.timeouts_ms) == (APP, [1000])
     assert not sim.n1.open_backends
 
 
@@ -392,6 +398,7 @@ ASKED = {"has_sent_password": True}
         ([ASKED], [DOWN], (None, 1000), [1000]),
         ([{}], [ASKED], (FAILED, 1000), [1000]),
         ([DOWN], [ASKED], (None, 1000), [1000] * 2),
+        ([ProtocolViolationError()], [ASKED], (None, 1000), [1000] * 2),
         ([build_full_error()], [ASKED], (None, 1000), [1000] * 2),
         ([build_full_error()], [DOWN], ("ServerRefusedError 53300", 0), [1000] * 2),
         ([CredentialsRefusedError(m.fatal("28000", "wrong"))], [ASKED], ("LoginRefusedError", 0), [1000]),
@@ -468,3 +475,81 @@ def test_role_version_is_read_through_an_idle_connection_or_by_one_login_per_sec
     assert server.is_open
     versions.record(LOGIN, OLD)
     assert (server.is_open, versions.get_latest("app", "app")) == (False, OLD)
+
+
+def test_connection_of_an_earlier_role_version_ends_after_its_transaction(sim: SimulatedProxy) -> None:
+    endpoint = sim.endpoint
+    pools = [
+        endpoint.pools.get(make_pool_key(StartupMessage(0, APP | {"user": user}, ()), VERSION)) for user in ("app", "b")
+    ]
+    servers = [sim.run(endpoint.acquire(Requester(APP | {"user": pool.key.user}, pool=pool))) for pool in pools]
+    for version in (VERSION, OLD):
+        endpoint.role_versions.record(LOGIN, version)
+    for pool, server in zip(pools, servers, strict=True):
+        pool.put(server)
+    assert [server.is_open for server in servers] == [False, True]
+
+
+@pytest.mark.parametrize(("failure", "duration_ms"), [(DOWN, 0), (ProtocolViolationError(), 0), (HANGS, 1000)])
+def test_pooled_connection_that_cannot_read_the_role_version_is_dropped(
+    sim: SimulatedProxy, logins: LoginScript, monkeypatch: pytest.MonkeyPatch, failure: object, duration_ms: int
+) -> None:
+    sim.endpoint.role_versions.record(LOGIN, VERSION)
+    traffic_class = sim.endpoint.admission.create_permit(LOGIN).traffic_class
+    (server,) = fill_pool(sim, sim.endpoint.pools.get(make_pool_key(LOGIN, VERSION), traffic_class), 1, idle_count=1)
+    logins.set(query=[failure], n1=[DOWN])
+    monkeypatch.setattr(server, "fetch_role_version", lambda: logins.play("query"))
+    assert finish(sim, sim.endpoint.role_versions.resolve(LOGIN, None)) == (VERSION, duration_ms)
+    assert (server.is_open, logins.nodes) == (False, ["query", "n1"])
+
+
+def test_cached_login_waits_for_a_lookup_and_each_answer_is_parsed(sim: SimulatedProxy, agents: AgentScript) -> None:
+    agents.set(n1=[ROLE, *[503] * 10, make_role(NEW_SECRET)])
+    sim.run(look_up(sim))
+    assert finish(sim, make_login().replace_cached(sim.endpoint)) == (FAILED, 2000)
+
+
+def test_name_that_the_server_would_truncate_stays_too_long(sim: SimulatedProxy, agents: AgentScript) -> None:
+    finish(sim, sim.endpoint.auth_query.agents.fetch("x" * 99, "token", 100, retry=False))
+    assert agents.path == "/role?name=" + "x" * 64
+
+
+@pytest.mark.parametrize(
+    ("address", "is_physical", "expected"),
+    [
+        (b"192.0.2.9", False, None),
+        (b"198.51.100.1", False, FAILED),
+        (None, False, FAILED),
+        (b"192.0.2.9", True, FAILED),
+    ],
+)
+def test_server_must_use_the_directory_of_the_client_for_the_address_of_the_proxy(
+    sim: SimulatedProxy,
+    agents: AgentScript,
+    logins: LoginScript,
+    address: bytes | None,
+    is_physical: bool,
+    expected: str | None,
+) -> None:
+    rule = LDAP_RULE.model_dump() | {"databases": ("all", "replication")}
+    rules = (HbaRule(**rule | {"networks": ("192.0.2.0/24",)}), HbaRule(**rule | {"directory": "other"}))
+    agents.set(n1=[503], n2=[ROLE.model_copy(update={"hba_rules": rules})])
+    logins.set(n2=[{**ASKED, "query": lambda sql: asyncio.sleep(15.999, [[address]])}])
+    sim.change_timeouts(hold_timeout_ms=30_000)
+    attempt = replace(ATTEMPT, is_physical_replication=is_physical)
+    check = sim.endpoint.login_verifier.check_ldap(attempt, "d", ServerCredentials(b"pw"))
+    assert (finish(sim, check)[0], "replication" in logins.parameters) == (expected, is_physical)
+
+
+@pytest.mark.parametrize(("database", "open_count"), [("app", 1), (POOLED, 0)])
+def test_only_the_check_for_a_pooled_client_takes_the_last_connection_of_a_pool(
+    sim: SimulatedProxy, agents: AgentScript, logins: LoginScript, database: str, open_count: int
+) -> None:
+    pool = sim.endpoint.pools.get(make_pool_key(LOGIN, VERSION))
+    pool.put(sim.run(sim.endpoint.acquire(Requester(pool=pool))))
+    sim.endpoint.reclaimer._list_pools_with_clients = lambda: [pool]
+    agents.set(n1=[make_role(rule=LDAP_RULE)])
+    logins.set(n1=[build_full_error(), ASKED], n2=[DOWN])
+    attempt = replace(ATTEMPT, database=database)
+    finish(sim, sim.endpoint.login_verifier.check_ldap(attempt, "d", ServerCredentials(b"pw")))
+    assert len(sim.n1.open_backends) == open_count

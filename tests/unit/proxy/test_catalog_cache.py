@@ -15,6 +15,7 @@ from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol import inspection
 from holdfast.proxy.protocol.catalog_queries import LAST_BUILTIN_OID
+from holdfast.proxy.protocol.commit_tracking import TokenForm
 from holdfast.proxy.protocol.stateful_objects import LOCKED_MARK, TOO_LARGE_MARK
 from tests.support.proxy.simulated_endpoint import open_server
 from tests.support.proxy.simulated_proxy import SimulatedProxy, sim
@@ -34,18 +35,27 @@ class Schema:
         self.connections: list[ServerConnection] = []
         self.cache = CatalogCache("app", self.connections)
         self.reads: list[str] = []
+        self.horizons: list[bytes] = []
+        self.read_count = 0
+        self.used: dict[bytes, bytes] = {}
+        """The key of an object that a function refers to by its OID."""
+        self.defined: set[bytes] = set()
         self.failing = self.locked = ""
         self.message_level = b"notice"
         self.token_support = b"true"
         self.count = 1
         self.duration_s = 0.0
-        monkeypatch.setattr(catalog, "build_versions_query", lambda *arguments, **options: arguments)
+        monkeypatch.setattr(
+            catalog, "build_versions_query", lambda *values, is_for_routing, horizon: (*values, horizon)
+        )
         monkeypatch.setattr(catalog, "build_definitions_query", lambda names, **options: list(names))
         monkeypatch.setattr(inspection, "fetch_rows", self._read_versions)
         monkeypatch.setattr(inspection, "run_request", self._read_definitions)
 
-    def _read_versions(self, query: tuple[set[bytes], int, int, int]) -> Generator[None, None, object]:
-        names, newest_oid, swept_oid, sweep_size = query
+    def _read_versions(self, query: tuple[set[bytes], int, int, int, bytes]) -> Generator[None, None, object]:
+        names, newest_oid, swept_oid, sweep_size, horizon = query
+        self.horizons.append(horizon)
+        self.read_count += 1
         self.reads.append("all" if newest_oid == LAST_BUILTIN_OID else "sweep" if sweep_size else "names")
         oids = {name: oid for oid, (name, text) in enumerate(self.sources.items(), LAST_BUILTIN_OID + 1) if text}
         swept = [oid for oid in oids.values() if oid > swept_oid][:sweep_size]
@@ -58,14 +68,17 @@ class Schema:
         end = b"", self.token_support, b"%d" % max(oids.values()), last_swept
         self.sim.advance(self.duration_s)
         yield None
-        return DENIED if self.failing == "versions" else [(self.message_level,), *found, end]
+        next_horizon = [(b"%d" % self.read_count,)] if self.cache.is_for_routing else []
+        return DENIED if self.failing == "versions" else [*next_horizon, (self.message_level,), *found, end]
 
     def _read_definitions(self, names: Iterable[bytes], receive: Any) -> Generator[None, None, object]:
         yield None
         if self.failing == "definitions":
             return DENIED
         for name in names:
-            receive((name, name, b"", LOCKED_MARK if name.decode() == self.locked else self.sources[name]))
+            source = LOCKED_MARK if name.decode() == self.locked else self.sources[name]
+            self.defined.add(name)
+            receive((name, name, self.used.get(name, b""), source))
         return None
 
     def begin(self, text: bytes = b"select f()", checksum: str = "", *, has_code: bool = True) -> Any:
@@ -138,10 +151,59 @@ def test_database_without_stateful_code_is_read_only_if_definitions_are_required
 def test_failed_read_is_logged_once_and_repeated(schema: Schema, failing: str) -> None:
     schema.failing = failing
     with capture_logs() as logs:
-        assert [schema.check(checksum="1") for _ in range(2)] == ["all", "all"]
+        assert [schema.check(checksum="1") for _ in range(3)] == ["all"] * 3
     assert ([entry["event"] for entry in logs], schema.cache.is_loaded) == (["catalog.unreadable"], False)
     schema.failing = ""
     assert (schema.check(checksum="1"), schema.stateful) == ("all", "h")
+
+
+def test_late_periodic_check_leaves_the_cache_outdated_until_one_succeeds(schema: Schema) -> None:
+    assert not schema.cache.is_outdated
+    schema.check()
+    schema.check()
+    states = []
+    for failing, pause_s in (("versions", 0), ("", 0), ("versions", 60), ("versions", 0), ("", 0)):
+        schema.failing = failing
+        states.append((schema.check(after_s=pause_s), schema.cache.is_outdated))
+    assert [reads for reads, _ in states] == ["names", *["sweep"] * 4]
+    assert [is_outdated for _, is_outdated in states] == [False, False, True, True, False]
+
+
+def test_writes_are_tracked_without_a_read_only_if_the_agent_has_seen_no_stateful_code(schema: Schema) -> None:
+    def is_tracked() -> bool:
+        return schema.cache.choose_token_form(b"insert into t values (1)", True) is not TokenForm.NONE
+
+    assert not is_tracked()
+    schema.check(checksum="1", has_code=False)
+    assert is_tracked()
+    schema.failing = "versions"
+    schema.check()
+    assert not is_tracked()
+
+
+def test_routing_scans_for_changes_since_the_last_scan(schema: Schema) -> None:
+    schema.cache = CatalogCache("app", is_for_routing=True)
+    schema.check()
+    schema.read_count = 1
+    schema.check(after_s=1)
+    schema.horizons.clear()
+    schema.check()
+    schema.check(after_s=1)
+    list(schema.cache.refresh())
+    assert schema.horizons == [b"", b"2", b"4"]
+
+
+def test_replaced_object_makes_the_check_read_those_that_refer_to_it(schema: Schema) -> None:
+    schema.sources[b"g"] = b"select f()"
+    schema.check()
+    schema.check(after_s=1)
+    schema.used = {b"g": b"f"}
+    schema.sources[b"g"] = b"select f() "
+    schema.check(b"select g()")
+    schema.defined.clear()
+    schema.sources = {b"dropped": None, b"g": schema.sources[b"g"], b"h": STATEFUL, b"f": HARMLESS}
+    schema.check()
+    assert schema.defined == {b"f", b"g"}
 
 
 def test_locked_object_is_assumed_to_be_stateful_until_it_has_been_read(schema: Schema) -> None:
@@ -225,3 +287,6 @@ def test_cache_of_another_cluster_supplies_the_hazards_once_it_is_loaded(schema:
     assert schema.cache.due_s < time.monotonic()
     schema.cache.inherit(old)
     assert (schema.stateful, schema.cache.has_hazards, schema.cache.due_s > time.monotonic()) == ("h", True, True)
+    schema.sources[b"f"] = b"select h()"
+    schema.check()
+    assert (schema.stateful, schema.cache.reads_sequences) == ("fh", False)

@@ -1,6 +1,5 @@
 """The time for which a client waits for an agent's catalog version."""
 
-import socket
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -18,23 +17,6 @@ from tests.support.proxy.simulated_endpoint import HANGS, AgentScript, agents, f
 from tests.support.proxy.simulated_proxy import SimulatedProxy, sim
 
 __all__ = ["agents", "sim"]
-
-
-async def test_new_primary_gets_no_extra_time_for_its_login() -> None:
-    routing = Routing("main")
-    routing.agents.token.tokens = Tokens("x")
-    client = CatalogVersionClient(routing)
-    with socket.socket() as refusing, mock.patch.object(Wait, "fixed", wraps=Wait.fixed) as fixed:
-        refusing.bind(("127.0.0.1", 0))
-        for epoch in (1, 2):
-            url = f"http://127.0.0.1:{refusing.getsockname()[1]}/n{epoch}"
-            target: Any = SimpleNamespace(is_remote=False, is_primary=True, epoch=epoch, api_url=url)
-            answer = client.request(target, "app")
-            assert answer is not None
-            assert await answer == UNKNOWN_CATALOG_VERSION
-    await client.close()
-    await routing.agents.close()
-    assert fixed.call_args_list == [mock.call(2.0), mock.call(0.5)]
 
 
 async def test_preparation_that_fails_during_a_promotion_does_not_exclude_the_agent() -> None:

@@ -92,7 +92,7 @@ def test_response_waits_for_the_evidence_that_it_requires(
 
     def verify(requirement: CommitRequirement) -> object:
         agents.set(n1=answers)
-        ends = []
+        ends: list[tuple[bool, int]] = []
         began_s = time.monotonic()
         verifier = CommitVerifier(sim.proxy.routing)
         assert verifier.verify(server, requirement, 35, lambda result: ends.append((result, measure_ms(began_s))))

@@ -168,3 +168,23 @@ def test_session_is_too_long_after_five_seconds_or_64_kib(
     candidate = app.begin()
     candidate.input = bytearray(1)
     assert candidate.record_input(bytes(size_bytes), candidate.began_s + duration_s) == is_short
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "is_kept"),
+    [
+        ("reroute", (), True),
+        ("close_idle_in_database", ("other",), True),
+        ("close_idle_in_database", ("app",), False),
+        ("close_idle_on_primary", (), False),
+        ("close", (), False),
+    ],
+)
+def test_kept_connection_is_closed_together_with_those_of_the_pools(
+    app: Application, method: str, arguments: tuple[str, ...], is_kept: bool
+) -> None:
+    app.sim.endpoint.pools.reuse = app.reuse
+    app.count_sessions_until_reuse()
+    server = app.run_session()
+    getattr(app.sim.endpoint.pools, method)(*arguments)
+    assert server.is_open == is_kept

@@ -9,8 +9,11 @@ from structlog.testing import capture_logs
 
 from holdfast.core.model.cluster_state import EpochPhase, Member
 from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX
 from holdfast.proxy.pool.server_connection import CredentialsRefusedError, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import ServerCredentials
 from holdfast.proxy.protocol.session_state import ReplayStep
@@ -240,6 +243,9 @@ def test_change_drops_or_holds_only_the_connections_that_it_concerns(
         begin_promotion(sim)
     assert "".join(name for name, port in ports.items() if port.get_drop_reason(servers[name])) == dropped
     assert "".join(name for name, port in ports.items() if port.must_hold(servers[name])) == held
+    usable = {name for name, port in ports.items() if port.is_usable(servers[name])}
+    assert ("P" in usable) == ("P" not in dropped + held)
+    assert ("s" in usable) == (change in ("", "switchover", "expired"))
     assert [" ".join(t.node for t in port.list_targets()) for port in (sim.endpoint, read_port)] == targets
 
 
@@ -376,3 +382,93 @@ def test_refused_credentials_are_logged_once_for_each_cause(
         for _ in range(4):
             finish(sim, sim.endpoint.acquire(Requester()))
     assert [(entry["reason"], fix in entry["fix"]) for entry in logs] == [("denied", True), ("denied; expired", True)]
+
+
+def test_time_in_the_queue_of_a_pool_counts_towards_the_hold_timeout(sim: SimulatedProxy) -> None:
+    pool = sim.endpoint.pools.get(APP_KEY)
+    pool.open_count = 1
+    waiter = pool.requeue_on_server_full()
+    sim.advance(10)
+    assert finish(sim, sim.endpoint.acquire(Requester(pool=pool), waiter=waiter)) == ("HoldFailedError 53300", 20_000)
+
+
+@pytest.mark.parametrize("event", ["loss", "switchover", "failover"])
+def test_pooled_connection_is_replaced_after_an_event_during_its_restore(sim: SimulatedProxy, event: str) -> None:
+    pool = sim.endpoint.pools.get(APP_KEY)
+    (idle,) = fill_pool(sim, pool, 1, idle_count=1)
+    sim.n1.delays_s["slow"] = 0.1
+    if event == "loss":
+        sim.after(0.05, sim.n1.terminate_backends)
+    elif event == "switchover":
+        sim.after(0.05, lambda: sim.change_state(switchover_target="n2"))
+        sim.after(0.5, lambda: sim.change_state(switchover_target=None))
+    else:
+        sim.after(0.05, lambda: sim.promote(sim.n2))
+    server = sim.run(sim.endpoint.acquire(Requester(pool=pool, steps=[ReplayStep(m.query("select slow"))])))
+    assert (idle.is_open, server.is_open, pool.open_count) == (False, True, 1)
+
+
+def test_session_keeps_its_connection_through_a_hold(sim: SimulatedProxy) -> None:
+    server = open_server(sim)
+    sim.set_lease_valid(False)
+    sim.after(1, lambda: sim.set_lease_valid(True))
+    assert finish(sim, sim.endpoint.acquire(Requester(server=server))) == (server, 1000)
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_session_moves_to_the_pool_of_its_altered_role(sim: SimulatedProxy, is_known: bool) -> None:
+    version = RoleVersion(1, "role/database")
+    old, new = (sim.endpoint.pools.get(replace(APP_KEY, role=role)) for role in (RoleVersion(1, "old"), version))
+    sim.endpoint.role_versions.record(StartupMessage(0, APP, ()), version if is_known else old.key.role)
+    idle = fill_pool(sim, new, 1, idle_count=1)
+
+    class Follower(Requester):
+        def accept_role(self, version: RoleVersion) -> None:
+            self.pool = sim.endpoint.pools.get(replace(APP_KEY, role=version))
+
+    server = sim.run(sim.endpoint.acquire(Follower(pool=old)))
+    assert ([server] == idle, old.open_count, new.open_count) == (is_known, 0, 1 if is_known else 2)
+
+
+@pytest.mark.parametrize(("is_pooled", "count"), [(False, CONCURRENT_CONNECTS_MAX), (True, 0)])
+def test_early_logins_exceed_neither_a_pool_nor_the_concurrent_logins(
+    sim: SimulatedProxy, logins: LoginScript, is_pooled: bool, count: int
+) -> None:
+    logins.set(n2=[HANGS])
+    for _ in range(CONCURRENT_CONNECTS_MAX + 1):
+        requester = Requester(pool=sim.endpoint.pools.get(APP_KEY) if is_pooled else None)
+        sim.start(sim.endpoint.log_in_early(requester, lambda server: asyncio.sleep(0)))
+    begin_promotion(sim)
+    sim.advance(0)
+    assert len(logins.nodes) == count
+
+
+def test_directory_that_hangs_occupies_only_four_logins(sim: SimulatedProxy, logins: LoginScript) -> None:
+    credentials = ServerCredentials(b"pw")
+    sim.endpoint.users.share_credentials({"user": "ldap"}, credentials)
+    logins.set(n1=[HANGS])
+    for user in ["ldap"] * 6 + ["app"] * 5:
+        sim.start(sim.endpoint.acquire(Requester({"user": user})))
+    sim.advance(0)
+    assert len(logins.nodes) == 4 + 5
+
+
+def test_read_only_port_alternates_between_standbys_and_avoids_one_that_lags(
+    sim: SimulatedProxy, read_port: Endpoint
+) -> None:
+    sim.change_policy(max_read_lag_ms=100)
+    sim.publish(sim.n3)
+
+    def connect() -> str:
+        server = sim.run(read_port.acquire(Requester()))
+        server.close()
+        sim.advance(0.3)
+        return server.target.node
+
+    assert {connect(), connect()} == {"n2", "n3"}
+    behind = open_server(sim, "n2")
+    sim.n2.pause_replay()
+    sim.n1.write_wal()
+    sim.advance(1)
+    assert [target.node for target in read_port.list_targets()] == ["n3", "n1", "n2"]
+    assert read_port.has_better_target(behind)

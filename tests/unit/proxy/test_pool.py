@@ -5,6 +5,7 @@ import math
 import time
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from tests.support.proxy.simulated_endpoint import (
     DATABASE_LIMIT,
     ROLE_LIMIT,
     build_full_error,
+    change_settings,
     fill_pool,
     finish,
     measure_ms,
@@ -225,7 +227,9 @@ def test_queue_timeout_counts_only_time_with_a_server(sim: SimulatedProxy, outag
     sim.after(outage_s, lambda: setattr(sim.endpoint, "held_count", 0))
     task = reserve(sim, pool)
     assert (pools.has_waiters(pool.traffic_class), pools.has_waiters("other")) == (True, False)
-    assert finish(sim, task) == ("TimeoutError", timeout_ms)
+    sim.advance(timeout_ms / 1000 - 2.5)
+    later = reserve(sim, pool)
+    assert [finish(sim, each) for each in (task, later)] == [("TimeoutError", 2500), ("TimeoutError", 1000)]
 
 
 def test_pool_reports_that_it_is_nearly_full_and_that_it_has_recovered(sim: SimulatedProxy) -> None:
@@ -242,6 +246,41 @@ def test_pool_reports_that_it_is_nearly_full_and_that_it_has_recovered(sim: Simu
     pool.put(servers[1])
     sim.advance(WINDOW_SAMPLES)
     assert [kind for kind, _ in events[1:]] == ["pool.recovered"]
+
+
+@pytest.mark.parametrize(("workers", "percent"), [(1, 25), (2, 100)])
+def test_worker_with_waiters_counts_its_pool_as_full_until_the_pool_is_gone(
+    sim: SimulatedProxy, workers: int, percent: int
+) -> None:
+    pool = make_pool(sim, 4)
+    pools = sim.endpoint.pools
+    pools._group = Mock(count=workers)
+    pool.open_count = 1
+    pool.enqueue(Queued(), None, math.inf)
+    events: list[str] = []
+    sim.start(pools.run("write", lambda kind, rule, detail: events.append(kind)))
+    sim.advance(WINDOW_SAMPLES + 0.5)
+    assert pools.status()[0]["use_percent"] == percent
+    pools._pools.clear()
+    sim.advance(1)
+    assert events == (["pool.nearly-full", "pool.recovered"] if percent == 100 else [])
+
+
+def test_reload_resizes_the_existing_pools(sim: SimulatedProxy) -> None:
+    pool = make_pool(sim, 1)
+    fill_pool(sim, pool, 1)
+    task = reserve(sim, pool)
+    change_settings(sim, default_pool_size=2, server_idle_timeout_s=7, server_lifetime_s=8)
+    assert (finish(sim, task), pool.limits) == ((None, 0), PoolLimits(2, 7, 8, 30))
+
+
+def test_connection_to_a_former_primary_is_closed_when_it_is_released(sim: SimulatedProxy) -> None:
+    pool = make_pool(sim)
+    idle, busy = fill_pool(sim, pool, 2, idle_count=1)
+    sim.promote(sim.n2)
+    assert (idle.is_open, busy.is_open) == (False, True)
+    pool.put(busy)
+    assert not busy.is_open
 
 
 def test_idle_connections_of_only_one_database_are_closed(sim: SimulatedProxy) -> None:
@@ -301,6 +340,16 @@ def test_connection_that_is_used_during_the_observation_is_kept(sim: SimulatedPr
     sim.after(0.12, lambda: pool.put(server))
     finish(sim, reclaimer.request(build_full_error()))
     assert reclaimer.count_connections(pool) == 1
+
+
+def test_connection_that_is_about_to_end_satisfies_a_further_request(sim: SimulatedProxy) -> None:
+    reclaimer = ConnectionReclaimer()
+    pool = share_server(sim, reclaimer, "a", 3, 0)
+    for _ in range(2):
+        assert finish(sim, reclaimer.request(build_full_error(), held=1)) == (True, 50)
+    assert reclaimer.count_connections(pool) == 2
+    sim.n1.terminate_backends()
+    assert not reclaimer.is_yielding(pool)
 
 
 def test_release_counts_for_two_seconds_in_which_the_pool_does_not_grow(sim: SimulatedProxy) -> None:

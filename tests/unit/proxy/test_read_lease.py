@@ -25,7 +25,12 @@ class Holder:
         self.valid_ms: list[int] = []
         self._began_s = time.monotonic()
         self.lease = ReadLease(
-            *("p", "main", self.dcs, sim.proxy.routing, Timeouts(), lambda change: None),
+            "p",
+            "main",
+            self.dcs,
+            sim.proxy.routing,
+            Timeouts(),
+            apply_change=lambda change: None,
             on_valid=lambda: self.valid_ms.append(measure_ms(self._began_s)),
             host="other",
             has_clients=lambda: self.has_clients,

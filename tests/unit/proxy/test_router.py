@@ -188,21 +188,21 @@ def test_unreadable_policy_leaves_the_last_one_until_it_is_replaced_or_deleted()
     policy = DEFAULT_POLICY.with_changes({"max_read_lag_ms": 77})
     readable, unreadable = put(KEYS.policy, policy.to_json()), put(KEYS.policy, b"{")
     for change, expected in (
-        (WatchResync(DcsSnapshot(entries=(unreadable.entry,), revision=1)), (policy, ["policy_unreadable"])),
-        (readable, (policy, [])),
-        (KeyDeleted(KEYS.policy, 1), (DEFAULT_POLICY, [])),
-        (WatchResync(DcsSnapshot(entries=(), revision=1)), (DEFAULT_POLICY, [])),
+        (WatchResync(DcsSnapshot(entries=(unreadable.entry,), revision=1)), (policy, "policy_unreadable")),
+        (readable, (policy, "")),
+        (KeyDeleted(KEYS.policy, 1), (DEFAULT_POLICY, "")),
+        (WatchResync(DcsSnapshot(entries=(), revision=1)), (DEFAULT_POLICY, "")),
     ):
         routing = Routing("main")
         assert not routing.list_findings()
         for each in (readable, unreadable, change):
             routing.apply(each)
-        assert (routing.policy, [finding.code for finding in routing.list_findings()]) == expected
+        assert (routing.policy, "".join(finding.code for finding in routing.list_findings())) == expected
 
 
 def test_outage_of_the_dcs_counts_from_the_first_failure_of_a_connected_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     routing = Routing("main")
-    outages_ms = []
+    outages_ms: list[int | None] = []
     monkeypatch.setattr(time, "monotonic", lambda: 10.0 * len(outages_ms))
     lost = WatchDisconnected("lost")
     for change in (lost, WatchConnected(1), lost, lost, WatchConnected(1)):
@@ -237,12 +237,8 @@ def test_commits_survive_only_a_single_switchover_between_regions(
 
 
 def test_foreign_epochs_are_the_higher_ones_of_the_standby_region() -> None:
-    for routing, foreign in (
-        (make_routing(STANDBY, make_remote()), [4, 6]),
-        (make_routing(STANDBY), []),
-        (make_routing(SERVING), []),
-    ):
-        assert list(filter(routing.is_foreign_epoch, range(7))) == foreign
+    routings = make_routing(STANDBY, make_remote()), make_routing(STANDBY), make_routing(SERVING)
+    assert [list(filter(routing.is_foreign_epoch, range(7))) for routing in routings] == [[4, 6], [], []]
 
 
 def test_host_is_lost_with_the_primary_only_if_another_host_can_replace_it() -> None:

@@ -11,14 +11,15 @@ from structlog.testing import capture_logs
 from holdfast.core.model.canary import FAILED_BUCKET, CanaryRoute, find_bucket
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.wal_sample import WalSample
+from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import fingerprint
-from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import ServerCredentials
 from holdfast.proxy.reads import canary as canary_module
 from holdfast.proxy.reads import eligibility_cache, standbys
 from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
-from holdfast.proxy.reads.standby_selection import EpochLsn
+from holdfast.proxy.reads.standby_selection import EpochLsn, ReadRoutingLimits
 from holdfast.proxy.reads.standbys import ReadReplicaSet, RoutedWork
 from holdfast.proxy.reads.wal_sources import AgentSampleError
 from holdfast.proxy.routing.router import ServerTarget
@@ -28,6 +29,7 @@ from tests.support.proxy.simulated_endpoint import (
     LoginScript,
     Script,
     find_target,
+    finish,
     logins,
     open_server,
 )
@@ -45,7 +47,7 @@ class Sources:
     def __init__(self, sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch) -> None:
         self.script = Script()
         self.is_port_reachable = True
-        simulated = standbys.AgentWalSource  # type: ignore[attr-defined]
+        simulated = vars(standbys)["AgentWalSource"]
         monkeypatch.setattr(standbys, "AgentWalSource", lambda r, t: simulated(r, t) if t.is_primary else self)
         monkeypatch.setattr(standbys, "query_wal_sample", lambda server: self.sample("server"))
         monkeypatch.setattr(standbys, "is_port_reachable", lambda target: asyncio.sleep(0, self.is_port_reachable))
@@ -152,6 +154,7 @@ def test_withheld_read_ends_at_the_second_failure_and_a_transaction_at_the_fifth
 def test_standby_that_lags_is_excluded_and_readmitted(sim: SimulatedProxy) -> None:
     sim.change_policy(max_read_lag_ms=600, standby_readmit_delay_ms=500)
     replicas = start(sim)
+    assert (replicas.may_serve_reads, replicas.is_behind(replace(find_target(sim), node="absent"))) == (True, False)
     replicas.register_connection(server := open_server(sim, "n2"))
     work = RoutedWork(replicas.list_readable()[0], NO_POOL, open_server(sim, "n2"), NO_POOL, b"select")
     changes: list[bool] = []
@@ -160,6 +163,7 @@ def test_standby_that_lags_is_excluded_and_readmitted(sim: SimulatedProxy) -> No
     sim.n1.write_wal()
     with capture_logs() as logs:
         sim.advance(1.5)
+        assert (replicas.list_readable(), replicas.may_serve_reads) == ([], False)
         assert (work.is_abandoned, replicas.is_replayed_by_all(replicas.mark_write())) == (True, True)
         sim.n2.resume_replay()
         sim.advance(1.5)
@@ -196,6 +200,56 @@ def test_sampler_avoids_a_login_that_depends_on_the_directory(sim: SimulatedProx
     for user in users.split():
         replicas.set_sampler_login(user, "app")
     assert sim.run(replicas.wait_for_login_parameters())["user"] == chosen
+
+
+def test_sampler_takes_an_ldap_login_once_its_own_is_refused(
+    sim: SimulatedProxy, sources: Sources, logins: LoginScript
+) -> None:
+    sources.script.set(agent=[DOWN])
+    logins.set(n2=[ServerRefusedError(m.fatal("28P01", "denied"))])
+    replicas = start(sim)
+    credentials = ServerCredentials(b"pw")
+    replicas.users.share_credentials({"user": "ldap", "database": "app"}, credentials)
+    replicas.set_sampler_login("ldap", "app")
+    sim.advance(2.3)
+    assert (logins.parameters["user"], logins.times_ms) == ("ldap", list(range(0, 2600, 250)))
+
+
+def test_samplers_follow_a_failover(sim: SimulatedProxy) -> None:
+    replicas = start(sim)
+    (replica,) = replicas.list_readable()
+    work = RoutedWork(replica, NO_POOL, open_server(sim, "n2"), NO_POOL, b"select")
+    sim.proxy.routing.cluster_state = sim.state.open_epoch()
+    replicas.reroute()
+    sim.n1.write_wal()
+    sim.advance(1)
+    assert (replicas.primary.latest, work.server.is_open) == (EpochLsn(1, Lsn(1000)), True)
+    sim.promote(sim.n2)
+    assert finish(sim, replicas.wait_for_sample()) == (None, 1)
+    assert replicas.primary.latest == EpochLsn(2, Lsn(1100))
+    assert (work.server.is_open, replicas.contains(replica)) == (False, False)
+
+
+@pytest.mark.parametrize(("admission", "window_ms"), [(True, 20_000), (False, 0)])
+def test_new_standby_is_ramped_only_with_admission_control(
+    sim: SimulatedProxy, admission: bool, window_ms: int
+) -> None:
+    sim.change_policy(admission=admission, ramp_window_s=20, ramp_start_percent=5)
+    assert sim.proxy.replicas.bounds == ReadRoutingLimits(10_000, 2000, 5, window_ms)
+
+
+def test_equal_standbys_take_turns_and_a_session_prefers_fewer_connections(sim: SimulatedProxy) -> None:
+    sim.publish(sim.n3)
+    replicas = start(sim)
+    assert {replicas.list_readable()[0].target.node for _ in range(2)} == {"n2", "n3"}
+    n2, n3 = targets = sim.proxy.routing.list_standbys()
+    replicas.register_connection(server := open_server(sim, "n2"))
+    assert [replicas.order_by_load(targets, turn) for turn in range(2)] == [[n3, n2]] * 2
+    assert not replicas.exceeds_canary_share(n2)
+    replicas.canary = make_canary(50)
+    assert (replicas.order_by_load(targets, 0), list(map(replicas.exceeds_canary_share, targets))) == (targets, [1, 0])
+    server.is_outdated = True
+    assert not replicas.exceeds_canary_share(n2)
 
 
 def make_canary(share_percent: int) -> CanaryTraffic:
