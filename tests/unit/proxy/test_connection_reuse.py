@@ -12,6 +12,7 @@ from holdfast.proxy.pool.pool import PoolLimits
 from holdfast.proxy.pool.reuse import ConnectionReuse, ReuseCandidate
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerNotReadyError
 from holdfast.proxy.protocol import reuse_rules
+from holdfast.proxy.protocol.state_base import BackendState
 from tests.support.proxy.simulated_endpoint import APP, find_target, measure_ms
 from tests.support.proxy.simulated_proxy import SimulatedProxy, sim
 from tests.support.proxy.simulated_server import SimulatedBackend
@@ -147,6 +148,20 @@ def test_idle_connection_is_not_taken_after_any_event(app: Application, event: s
         server.connection_lost(None)
     assert app.reuse.take(app.begin("2" if event == "other login" else "1")) is None
     assert app.reuse.close_idle(lambda kept: True) == (event == "other login")
+
+
+@pytest.mark.parametrize("supports_tokens", [b"t", b"f"])
+def test_connection_with_commit_tracking_must_still_have_its_privilege(
+    app: Application, supports_tokens: bytes
+) -> None:
+    assert app.begin().input is None  # occasional sessions are not copied
+    app.count_sessions_until_reuse()
+    app.results[reuse_rules.BACKEND_SQL] = [[b"t", supports_tokens]]
+    state = BackendState()
+    state.token_argument_count = 4
+    server = app.run_session(backend_state=state)
+    assert (server.is_open, server.backend_state.token_argument_count) == (supports_tokens == b"t", 4)
+    assert not app.reuse.is_resetting
 
 
 def test_at_most_32_connections_are_kept(app: Application) -> None:

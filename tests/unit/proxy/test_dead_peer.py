@@ -4,10 +4,13 @@ import asyncio
 import socket
 import struct
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, DeadPeerDetector, probe_peer
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.routing.router import ServerTarget
 from tests.support.simulated_time import in_simulated_time
 
 PAUSE_MS = 1000
@@ -85,3 +88,20 @@ async def test_probe_ends_when_the_peer_is_dead_or_has_answered(
         probe_peer(sock, 9000, lambda: reports.append(asyncio.get_running_loop().time()))
     await asyncio.sleep(60)
     assert (reports, sock.options == own_options, sock.states) == (dead_s, is_restored, ["c"])
+
+
+@pytest.mark.parametrize(("states", "is_aborted"), [("sss", True), ("ssissi", False)])
+@in_simulated_time
+async def test_server_connection_is_aborted_after_five_seconds_of_silence(states: str, is_aborted: bool) -> None:
+    sock = ProbedSocket(states + "c")
+    transport = Mock(get_extra_info=lambda name: sock, is_closing=lambda: False)
+    server = ServerConnection(ServerTarget("n1", "host", 1, 1, True))
+    server.connection_made(transport)
+    keepalives = {socket.SO_KEEPALIVE: 1, socket.TCP_KEEPIDLE: 1, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 4}
+    assert sock.options == keepalives
+    await asyncio.sleep(4.99)
+    was_open = server.is_open
+    await asyncio.sleep(0.02)
+    assert (was_open, server.is_open) == (True, not is_aborted)
+    await asyncio.sleep(60)
+    assert (server.is_open, sock.states) == (not is_aborted, ["c"])

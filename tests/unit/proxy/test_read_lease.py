@@ -2,10 +2,13 @@
 
 import json
 import time
+from dataclasses import replace
 
 import pytest
 
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import EpochPhase, Member, NodeRecord, NodeState, Region
+from holdfast.core.model.region import RemoteRegion
 from holdfast.proxy.routing.read_lease import ReadLease
 from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 from tests.support.proxy.simulated_endpoint import HANGS, AgentScript, agents, finish, measure_ms
@@ -147,3 +150,23 @@ def test_first_client_waits_briefly_for_the_deferred_read(
     assert (finish(sim, holder.lease.confirm()), holder.expiry_ms) == ((None, wait_ms), expiry_ms)
     holder.dcs.set_fault(DcsFault.TIMEOUT)
     assert finish(sim, holder.lease.confirm()) == (None, 0)
+
+
+@pytest.mark.parametrize("is_promoting", [False, True])
+def test_only_the_agent_of_the_other_region_extends_the_lease_in_a_standby_region(
+    sim: SimulatedProxy, agents: AgentScript, is_promoting: bool
+) -> None:
+    member = Member("n1", "00000001")
+    remote = replace(sim.state, cluster_id="other-id", region=Region(1, 1, "main", sim.state.cluster_id, ()))
+    if is_promoting:
+        remote = replace(remote, phase=EpochPhase.PROMOTING, candidate=member)
+    sim.change_state(phase=EpochPhase.STANDBY, region=Region(0, 1, "other", "other-id", ()))
+    record = NodeRecord(member, NodeState.PRIMARY, 1, "remote", 1, "http://remote")
+    sim.put(KEYS.remote_region, RemoteRegion(remote, (record,)).to_json())
+    agents.set(remote=[make_answer(), make_answer(fresh_for_ms=0)])
+    agents.delay_s = 0.1
+    holder = Holder(sim)
+    sim.advance(0.7)
+    # A quarter of the lease passes between two requests, and less once half of it is about to be over.
+    assert (agents.times_ms, holder.valid_ms, holder.expiry_ms) == ([20, 270, 500, 620], [120], 1000)
+    assert max(sim.proxy.routing.remote_round_trips_s) == pytest.approx(0.1)

@@ -13,6 +13,7 @@ from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.role_version import RoleVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.md5 import compute_md5_response
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.pool import server_connection
 from holdfast.proxy.pool.server_connection import (
     CredentialsRefusedError,
@@ -21,12 +22,21 @@ from holdfast.proxy.pool.server_connection import (
     check_connection,
     open_backends,
     refuse_reserved_slot,
+    send_cancel,
 )
 from holdfast.proxy.pool.users import ServerCredentials, UserRegistry
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.reads.wal_sources import query_wal_sample
 from holdfast.proxy.routing.router import ServerTarget
-from tests.support.proxy.simulated_endpoint import APP, DATABASE_LIMIT, ROLE_LIMIT, build_full_error, finish
+from tests.support.proxy.simulated_endpoint import (
+    APP,
+    DATABASE_LIMIT,
+    HANGS,
+    ROLE_LIMIT,
+    Script,
+    build_full_error,
+    finish,
+)
 from tests.support.proxy.simulated_proxy import SimulatedProxy, sim
 
 __all__ = ["sim"]
@@ -381,3 +391,57 @@ def test_cause_of_a_failure_is_the_evidence_for_the_agents(cause: Exception, out
     error = ServerUnavailableError()
     error.__cause__ = cause
     assert error.outcome is outcome
+
+
+def test_placeholder_is_prepared_before_the_steps_that_follow_the_statements(sim: SimulatedProxy) -> None:
+    wire = Wire(READY, failure("42P01"), READY, READY)
+    steps = [ReplayStep(b"<set>"), ReplayStep(b"<parse>", name=b"s"), ReplayStep(b"<begin>")]
+    sim.run(wire.server.replay(steps))
+    first, second = wire.sent
+    assert (first, second.startswith(m.close_statement(b"s")), second.endswith(b"<begin>")) == (b"<set><parse>", 1, 1)
+
+
+def test_logout_lasts_until_the_backend_has_exited(sim: SimulatedProxy) -> None:
+    wire = Wire(READY)
+    sim.after(1, lambda: wire.server.connection_lost(None))
+    assert (finish(sim, wire.server.log_out()), wire.sent) == ((None, 1000), [m.TERMINATE_MESSAGE])
+    assert wire.server.has_responded
+
+
+CANCEL = m.cancel_request(0, b"")
+
+
+@pytest.mark.parametrize(
+    ("tls_mode", "responses", "is_approved", "expected", "sent"),
+    [
+        (None, [b""], True, (True, 0), [CANCEL]),
+        (None, [b""], False, (False, 0), []),
+        (None, [ConnectionResetError()], True, (False, 0), [CANCEL]),
+        (None, [HANGS], True, (False, 100), [CANCEL]),
+        ("require", [b"S", b""], True, (True, 0), [TLS_REQUEST, b"handshake", CANCEL]),
+        ("require", [b"N", b""], True, (False, 0), [TLS_REQUEST]),
+        ("prefer", [b"N", b""], True, (True, 0), [TLS_REQUEST, CANCEL]),
+    ],
+)
+def test_cancel_request_counts_as_received_once_the_server_has_closed_the_connection(
+    sim: SimulatedProxy,
+    monkeypatch: pytest.MonkeyPatch,
+    tls_mode: str | None,
+    responses: list[object],
+    is_approved: bool,
+    expected: object,
+    sent: list[bytes],
+) -> None:
+    async def start_tls(context: object, server_hostname: str) -> None:
+        wire.write(b"handshake")
+
+    tls: Any = tls_mode and SimpleNamespace(mode=tls_mode, context=None)
+    wire = Wire(target=replace(PRIMARY, tls=tls))
+    script = Script()
+    script.set(n1=responses)
+    reader = SimpleNamespace(read=lambda *size: script.play("n1"))
+    writer = SimpleNamespace(write=wire.write, close=wire.close, start_tls=start_tls)
+    monkeypatch.setattr(server_connection, "connect", lambda host, port: asyncio.sleep(0))
+    monkeypatch.setattr(asyncio, "open_connection", lambda sock: asyncio.sleep(0, (reader, writer)))
+    request = send_cancel(wire.server, 100, lambda: False, lambda: asyncio.sleep(0, is_approved))
+    assert (finish(sim, request), wire.sent, wire.is_closed) == (expected, sent, True)
