@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
@@ -49,7 +49,7 @@ class Node:
         self.remote_hold_ms = 0
         self.executor = ActionExecutor(
             agent.settings,
-            self.server,
+            cast(Any, self.server),
             agent.dcs,
             self.cache,
             fake(),

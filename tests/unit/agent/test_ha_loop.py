@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -46,7 +46,7 @@ class Node:
         self.features = FeatureHooks()
         ids = fake(new_incarnation=lambda: NEW)
         dependencies = AgentDependencies(
-            self.server, context.dcs, fake(), fake(), self.store, context.event_log, ids, self.features
+            cast(Any, self.server), context.dcs, fake(), fake(), self.store, context.event_log, ids, self.features
         )
         self.agent = Agent(context.settings.model_copy(update={"timeouts": timeouts}), dependencies, bootstrap=True)
 

@@ -155,7 +155,8 @@ async def test_pending_commit_stays_reported_while_the_server_is_unresponsive() 
         await asyncio.sleep(2)
         health = monitor.get_health()
         assert (health.local_heartbeat.pending_ms, health.wal_advance_age_ms, health.load) == (2125, 3625, None)
-        assert (health.processes_stalled_ms, health.sessions) == (pytest.approx(2000, abs=250), None)
+        assert health.sessions is None
+        assert abs((health.processes_stalled_ms or 0) - 2000) <= 250
         monitor.observe(STOPPED)
         await asyncio.sleep(0.5)
         assert monitor.get_health().quorum_heartbeat == HeartbeatStats()

@@ -351,7 +351,14 @@ async def test_body_selects_the_kind_of_switchover(body: object, call: tuple[obj
 async def test_status_tells_what_became_of_a_request() -> None:
     backend = Backend()
     grant = {"leader": N1.application_name, "epoch": 1}
-    bodies = (grant, grant | {"duration_ms": 1}, grant | {"api_url": "a"}, grant | {"api_url": "z"}, {}, [])
+    bodies: tuple[Any, ...] = (
+        grant,
+        grant | {"duration_ms": 1},
+        grant | {"api_url": "a"},
+        grant | {"api_url": "z"},
+        {},
+        [],
+    )
     assert [await backend.request("POST", "/lease-grant", body) for body in bodies] == [200, 409, 409, 409, 400, 400]
     assert await backend.request("POST", "/authorize") == 200
     backend.is_policy_unreadable = True

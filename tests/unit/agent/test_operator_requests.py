@@ -610,7 +610,8 @@ async def test_unlogged_table_must_be_empty_at_some_moment_within_a_second(
     checks = iter([UnloggedCheck(with_contents=("cart",))] * busy_samples)
     features = FeatureHooks(check_unlogged=returning(lambda: next(checks, UnloggedCheck())))
     control = await create_control(leading(), features)
-    assert ((await control.dry_run_switchover(None))[0], now_s()) == (not is_refused, pytest.approx(duration_s))
+    assert (await control.dry_run_switchover(None))[0] is not is_refused
+    assert now_s() == pytest.approx(duration_s)
 
 
 @pytest.mark.parametrize(("to", "ready", "target"), [(None, "n2", "n2"), (None, "n3", "n3"), ("n2", "n3", None)])

@@ -71,7 +71,7 @@ async def test_report_counts_only_while_an_agent_of_the_paired_cluster_gives_it(
     node = Standby(relay())
     monitor = node.monitor
     await asyncio.sleep(0.9)
-    assert (monitor.errors.keys(), monitor.is_hold_pending()) == ({"http://n2", "http://n3"}, True)
+    assert (set(monitor.errors), monitor.is_hold_pending()) == ({"http://n2", "http://n3"}, True)
     assert (node.failed_polls, node.changes) == (4, 1)
     node.answer = answer
     await asyncio.sleep(0.5)
@@ -79,7 +79,7 @@ async def test_report_counts_only_while_an_agent_of_the_paired_cluster_gives_it(
     assert (len(monitor.errors), monitor.view.reports, monitor.is_hold_pending()) == (3, {}, False)
     assert all(monitor.errors.values())
     monitor.observe(observation())
-    assert (monitor.view, monitor.errors) == (None, {})
+    assert (node.monitor.view, node.monitor.errors) == (None, {})
 
 
 @pytest.mark.parametrize(

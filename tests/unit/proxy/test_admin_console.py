@@ -228,8 +228,8 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
     busy.backend.connection.pending_cancels = 2
     pooled.ask("begin")
     next(iter(sim.endpoint.pools)).open_count += 1
-    columns = "cl_active_cancel_req", "sv_active", "sv_being_canceled", "sv_login"
-    assert show(sim, "pools", *columns)[:2] == [(2, 0, 1, 0), (0, 1, 0, 1)]
+    counts = "cl_active_cancel_req", "sv_active", "sv_being_canceled", "sv_login"
+    assert show(sim, "pools", *counts)[:2] == [(2, 0, 1, 0), (0, 1, 0, 1)]
     assert show(sim, "servers", "state") == [("being_canceled",), ("active",)]
 
 

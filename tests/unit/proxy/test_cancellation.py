@@ -94,10 +94,8 @@ def test_backend_is_asked_through_its_agent_or_else_its_server(
     monkeypatch.setattr(sim.proxy.routing.agents, "fetch", fetch)
     started_s = time.monotonic()
     sim.run(sim.proxy._cancel(client.session.process_id, client.session.cancel_key))
-    assert (sim.endpoint.counters.cancels, (time.monotonic() - started_s) * 1000) == (
-        is_sent,
-        pytest.approx(delay_ms, abs=6),
-    )
+    assert sim.endpoint.counters.cancels == is_sent
+    assert (time.monotonic() - started_s) * 1000 == pytest.approx(delay_ms, abs=6)
     assert (connection.pending_cancels, connection.has_unconfirmed_cancel) == (0, False)
     assert (connection.cancelled_s == time.monotonic(), observer.close.called) == (is_sent, isinstance(server, tuple))
 

@@ -104,7 +104,8 @@ def test_guest_exists_and_is_reported_only_while_the_move_needs_it(move: Move) -
     assert move.read_reports() == [("main", True, False, 1)]
     assert move.mover.guest not in (None, guest)
     move.record(is_final=True, switch_timeout_ms=1)
-    assert (move.read_reports(), move.mover.guest) == ([("main", True, False, 1)], None)
+    assert move.read_reports() == [("main", True, False, 1)]
+    assert not move.mover.guest
     assert not move.sim.proxy.databases.is_switching
 
 

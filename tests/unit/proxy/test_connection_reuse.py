@@ -101,7 +101,8 @@ def test_reuse_begins_with_the_tenth_short_session_and_ends_after_a_second(app: 
 )
 def test_session_that_may_have_left_a_trace_closes_only_its_connection(app: Application, changes: Any) -> None:
     app.count_sessions_until_reuse()
-    assert [app.run_session(**each).is_open for each in (changes, {})] == [False, True]
+    assert not app.run_session(**changes).is_open
+    assert app.run_session().is_open
 
 
 @pytest.mark.parametrize(

@@ -131,4 +131,5 @@ def test_survey_lists_the_backends_on_its_node(sim: SimulatedProxy, node: str, p
     request_hold(sim, surveyed_node=node, database="nothing")
     answer = read_answer(sim, 0)
     assert answer is not None
-    assert (answer.backends and {pid: bool(reasons) for pid, reasons in answer.backends.items()}) == pins
+    backends = answer.backends
+    assert pins == (None if backends is None else {pid: bool(reasons) for pid, reasons in backends.items()})

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from holdfast.core.model.server_activity import WINDOW_SAMPLES
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.admission.sustained_conditions import WINDOW_SAMPLES
 from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter, QueuedSession
 from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.registry import set_pool_share

@@ -131,7 +131,8 @@ class Consumer:
 
     @property
     def is_reading(self) -> bool:
-        return [name for name, _, _ in self.walsender.method_calls if "reading" in name][-1] == "resume_reading"
+        calls: list[str] = [name for name, _, _ in self.walsender.method_calls if "reading" in name]
+        return calls[-1] == "resume_reading"
 
 
 def refuse_handshake(status: int) -> Exception:

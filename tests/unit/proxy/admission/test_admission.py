@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import asdict
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -153,9 +153,9 @@ async def test_worker_has_only_its_share_of_limits_and_queues() -> None:
         group.needs_share.clear()
         port.enqueue()
         assert group.needs_share.is_set() == asks
-    for share, limit in ((1, 1), (9, 4)):
+    for share, usable in ((1, 1), (9, 4)):
         port.admission.set_share(share)
-        assert (port.admission.limit, limiter.limit, limiter.in_flight) == (4, limit, min(limit, 2))
+        assert (port.admission.limit, limiter.limit, limiter.in_flight) == (4, usable, min(usable, 2))
     for policy_limit, limit in ((None, None), (4, 0)):
         port.apply_policy(max_concurrent_statements=policy_limit)
         assert limiter.limit == limit
@@ -386,7 +386,7 @@ class Control:
             return (events or [])[-1 if limit is None else 0 :]
 
         dcs: Any = SimpleNamespace(read_events=read_events, clock=SimpleNamespace(wall_ms=100_000))
-        self.control = RampControl(self.port.admission, self.routing, dcs, KEYS, "proxy a")
+        self.control = RampControl(self.port.admission, cast(Any, self.routing), dcs, KEYS, "proxy a")
 
     def serve(self, epoch: int, deposed: tuple[int, ...] = (), phase: EpochPhase = EpochPhase.SERVING) -> None:
         leaders = [SimpleNamespace(epoch=each) for each in deposed]

@@ -60,7 +60,7 @@ def test_numbers_of_the_workers_are_combined_by_their_meaning() -> None:
             "tracing": {"enabled": is_tracing},
         }
 
-    expected = describe(100, 9, True) | {"admission": {"write": {"ramp": {"limit": 4}}}}
+    expected: dict[str, Any] = describe(100, 9, True) | {"admission": {"write": {"ramp": {"limit": 4}}}}
     expected["pools"]["write"][1]["use_percent"] = 2
     assert merge_status([describe(60, 9, False), describe(70, 4, True)]) == expected
 

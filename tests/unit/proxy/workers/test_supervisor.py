@@ -197,7 +197,7 @@ def test_calls_are_relayed_to_the_other_workers_that_keep_up(service: Service) -
     ask = service.supervisor._answer_peer
     assert [service.sim.run(ask(worker, PeerRequest())).found for worker in (2, 4)] == [{2}, set()]
     everyone = service.sim.run(service.supervisor._ask_all_workers(PeerRequest()))
-    assert (everyone.found, everyone.has_released) == ({1, 2, 3}, True)
+    assert (set(everyone.found), everyone.has_released) == ({1, 2, 3}, True)
     service.processes[0].unanswered_count = supervisor.MAX_UNANSWERED_CALLS
     service.processes[2].unanswered_count = supervisor.MAX_UNANSWERED_CALLS - 1
     assert service.call(2, "relay", None, "echo", ()) == [3]

@@ -282,7 +282,8 @@ async def test_replay_must_pass_the_record_and_is_the_only_progress_of_a_ready_c
     assert copy.read_progress() != before
     await copy.start()
     await copy.replay_to(at(20), Lsn(100))
-    assert (copy.read_progress(), now_s()) == ((at(20), 101), pytest.approx(0.01))
+    assert copy.read_progress() == (at(20), 101)
+    assert now_s() == pytest.approx(0.01)
     with pytest.raises(PostgresError, match="respond"):
         await copy.replay_to(at(20), Lsn(100))
 

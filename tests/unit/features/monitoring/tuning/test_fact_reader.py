@@ -54,7 +54,8 @@ async def test_session_ends_if_a_statement_may_wait_for_its_database(
 async def test_writers_are_sampled_for_a_second(answers: Answers) -> None:
     answers["pg_stat_activity"] = [("a", "shop", "row lock", [1, 2], 2), ("b", "shop", "wal", None, None)]
     sample = [WriterSample("a", "shop", "row lock", (1, 2), 2), WriterSample("b", "shop", "wal", (), None)]
-    assert (await FactReader(DSN).sample_writers(), now_s()) == ([sample] * 10, pytest.approx(1))
+    assert await FactReader(DSN).sample_writers() == [sample] * 10
+    assert now_s() == pytest.approx(1)
 
 
 @in_simulated_time

@@ -311,7 +311,7 @@ async def test_check_finds_new_rows_of_an_extension_and_notices_a_dropped_role(s
     servers.source.answers[objects.ROLES] = list_roles("app", "former")
     async with begun() as importer:
         servers.source.answers[objects.ROLES] = list_roles("app")
-        table = ("cron", "jobs", 1, [], "", True)
+        table: tuple[object, ...] = ("cron", "jobs", 1, [], "", True)
         servers.source.answers[objects.EXTENSION_TABLES] = lambda database: [table] if database == "shop" else []
         check = await importer.check_cutover([], terminates=False)
     assert ["shop.jobs" in refusal.problem for refusal in check.refusals] == [True]
