@@ -78,10 +78,11 @@ def test_only_a_file_of_root_may_be_read_through_its_group(
     ("old", "new", "is_kept"),
     [("pw", "pw", True), ("pw", "new", False), (SECRET, SECRET, True), (SECRET, OTHER_SECRET, False)],
 )
-def test_reload_keeps_the_keys_of_an_unchanged_user(old: str, new: str, is_kept: bool) -> None:
+async def test_reload_keeps_the_keys_of_an_unchanged_user(old: str, new: str, is_kept: bool) -> None:
     users = UserRegistry.parse(f"a {old}\nremoved pw")
     users.get_secret("a")
     users.add_keys("a", make_keys(b"a"))
+    await users.get_keys("a", b"a", 1)
     users.replace_users(UserRegistry.parse(f"added pw\na {new}"))
     user = users.find_valid_user("a")
     assert user is not None
@@ -188,5 +189,7 @@ def test_changed_plain_password_of_a_queried_user_replaces_the_old_one() -> None
     users = UserRegistry({})
     users.update_queried_user("a", "old")
     assert accepts(users, "a", "old")
+    former, _ = users.get_secret("a")
     users.update_queried_user("a", "new")
+    users.add_keys("a", derive_keys("old", former.salt, former.iterations))  # a login that began before the change
     assert (accepts(users, "a", "old"), accepts(users, "a", "new")) == (False, True)

@@ -208,7 +208,7 @@ class UserRegistry:
             mock_key = hashlib.sha256(salt + self._mock_auth_key).digest()
             return ScramSecret(salt, ITERATIONS, mock_key, mock_key), False
         if user.secret is None:
-            user.secret = self._derive(user, salt, ITERATIONS).to_secret()
+            user.secret = derive_keys(user.password or "", salt, ITERATIONS).to_secret()
         return user.secret, True
 
     def seed_mock_auth(self, name: str, token: str | None = None) -> None:
@@ -219,9 +219,9 @@ class UserRegistry:
             self._mock_auth_key = hmac.digest(seed.encode(), b"mock authentication", "sha256")
 
     def add_keys(self, name: str, keys: ScramKeys) -> None:
-        """Store the keys recovered from a client's SCRAM proof."""
+        """Store the keys recovered from a client's SCRAM proof, unless the password itself is known."""
         user = self._users.get(name) or self._queried_users.get(name)
-        if user is None:
+        if user is None or user.password is not None:  # the proof may be for the password before a change
             return
         user.keys.pop((keys.salt, keys.iterations), None)  # keep the newest last
         user.keys[keys.salt, keys.iterations] = keys
@@ -245,7 +245,7 @@ class UserRegistry:
         elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
             user.password = fetched.password
             user.secret = fetched.secret
-            if fetched.password is not None:  # `_derive` would return the keys of the former password
+            if fetched.password is not None:  # the keys are those of the former password
                 user.keys = {}
         user.valid_until_s = valid_until_s
         user.fetched_s = time.monotonic()
