@@ -275,3 +275,18 @@ def test_promoted_standby_gets_no_write_that_is_pipelined_behind_such_a_function
     sim.promote(sim.n2)
     client.ask(SYNC + write)
     assert not [sql for sql in backend.log if sql.startswith(("insert", "<call"))]
+
+
+@pytest.mark.parametrize("change", [b"", m.message(m.CLOSE, b"Ss\0"), parse(READ, "s")])
+def test_promotion_drops_a_connection_that_runs_a_name_whose_change_may_be_skipped(
+    sim: SimulatedProxy, client: SimulatedClient, change: bytes
+) -> None:
+    """After an error, the server would skip the change, and the name could still stand for COMMIT."""
+    client.ask_each("prepare s as select 1", "begin")
+    sim.advance(0.01)
+    backend = client.backend
+    sim.n2.delays_s[READ] = 5
+    client.send(m.query(READ) + change + SYNC + run_prepared("s"))
+    sim.promote(sim.n2)
+    sim.advance(0.1)
+    assert backend.is_closing() is bool(change)

@@ -5,7 +5,7 @@ cimport cython
 
 @cython.final
 cdef class RequestTracker:
-    cdef bint _may_have_skipped
+    cdef public bint may_have_skipped
     cdef public int commit_flags
     cdef public dict texts
     cdef public dict portals

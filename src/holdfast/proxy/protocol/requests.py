@@ -20,7 +20,7 @@ Portals = dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]]
 class RequestTracker:
     """Tracker of Parse, Bind and Execute messages, which determines the SQL text of each execution."""
 
-    __slots__ = ("_may_have_skipped", "commit_flags", "portals", "texts")
+    __slots__ = ("commit_flags", "may_have_skipped", "portals", "texts")
 
     def __init__(self) -> None:
         self.commit_flags = 0
@@ -29,7 +29,8 @@ class RequestTracker:
         """SQL by prepared statement name."""
         self.portals: Portals = {}
         """SQL and bound values by portal name. Values are kept only for `set_config()` calls."""
-        self._may_have_skipped = False
+        self.may_have_skipped = False
+        """True if `texts` may reflect a Parse or Close that the server has skipped after an error."""
 
     def track(self, kind: int, buffer: bytes, start: int, end: int) -> PendingResponse | None:
         """Record a client message, and return its expected response if that needs more than the message type."""
@@ -133,13 +134,13 @@ class RequestTracker:
 
     def on_ready(self, state: SessionState, failed: bool, is_settled: bool) -> None:
         """Handle ReadyForQuery. Once nothing is pending, forget the messages that were skipped after an error."""
-        self._may_have_skipped |= failed
-        if self._may_have_skipped and is_settled:
+        self.may_have_skipped |= failed
+        if self.may_have_skipped and is_settled:
             self.reset_texts(state.prepared)
 
     def reset_texts(self, prepared: Mapping[bytes, bytes]) -> None:
         """Keep only the statements in `SessionState.prepared`. No response may be pending."""
-        self._may_have_skipped = False
+        self.may_have_skipped = False
         self.texts = get_statement_texts(prepared)
 
     def add_commit_flags(self, flags: int) -> None:

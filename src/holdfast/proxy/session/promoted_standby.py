@@ -14,7 +14,7 @@ from holdfast.core.sql.lexer import Statement, TransactionControl
 from holdfast.core.sql.script import analyze, classify_controls
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.request import Request
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.session.decisions import Decision, Reject, Stall
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.server_links import ServerLinks
@@ -40,7 +40,7 @@ _TEXTLESS_STATEMENT: Final = b"select"
 def find_drop_reason(exchange: Exchange, links: ServerLinks, server: ServerConnection) -> str | None:
     """Return `Endpoint.get_drop_reason`, with regard to the session's work in progress."""
     endpoint = links.endpoint
-    if endpoint.is_promoted(server) and not _stays_read_only(exchange.queue, None):
+    if endpoint.is_promoted(server) and not _stays_read_only(exchange, None):
         return f"{server.target.node} is being promoted"
     return endpoint.get_drop_reason(server, is_read_only=links.current.routed is not None)
 
@@ -56,13 +56,20 @@ def check_request(exchange: Exchange, links: ServerLinks, server: ServerConnecti
     if is_unrecorded and not _ENDS.isdisjoint(classify_controls(request.sql or b"")):
         return Reject(_WRITE_ATTEMPT_ERROR)
     is_textless = request.sql is None and request.kind in (m.BIND, m.EXECUTE, m.FUNCTION_CALL)
-    if _stays_read_only(queue, _TEXTLESS_STATEMENT if is_textless else request.sql):
+    uses_name = request.kind in (m.BIND, m.EXECUTE)
+    if _stays_read_only(exchange, _TEXTLESS_STATEMENT if is_textless else request.sql, uses_name=uses_name):
         return None
     return Reject(_WRITE_ATTEMPT_ERROR) if queue.head is None else Stall()
 
 
-def _stays_read_only(queue: ResponseQueue, next_sql: bytes | None) -> bool:
-    """Return whether the pending statements and ``next_sql`` all run in one transaction, and keep its mode."""
+def _stays_read_only(exchange: Exchange, next_sql: bytes | None, *, uses_name: bool = False) -> bool:
+    """Return whether the pending statements and ``next_sql`` all run in one transaction, and keep its mode.
+
+    ``uses_name`` says that ``next_sql`` is the text of a prepared statement or portal.
+    """
+    if not _are_texts_certain(exchange, uses_name=uses_name):
+        return False
+    queue = exchange.queue
     is_in_block = queue.status != m.IDLE
     has_ended = queue.is_status_outdated
     for response in (*queue.pending(), None):
@@ -80,6 +87,18 @@ def _stays_read_only(queue: ResponseQueue, next_sql: bytes | None) -> bool:
             ends_batch = response.is_simple or response.state in (ResponseState.SYNC, ResponseState.CALL)
             has_ended |= ends_batch and not (is_in_block or response.is_hidden)
     return True
+
+
+def _are_texts_certain(exchange: Exchange, *, uses_name: bool) -> bool:
+    """Return False if a statement runs by a name whose Parse or Close, in an earlier batch, may be skipped."""
+    is_uncertain = exchange.requests.may_have_skipped
+    has_changed_name = False
+    for response in exchange.queue.pending():
+        if is_uncertain and response.state is ResponseState.EXECUTE:
+            return False
+        has_changed_name |= response.state in (ResponseState.PARSE, ResponseState.CLOSE) and not response.is_hidden
+        is_uncertain |= has_changed_name and response.state is ResponseState.SYNC
+    return not (is_uncertain and uses_name)
 
 
 def _get_text(response: PendingResponse) -> bytes | None:
