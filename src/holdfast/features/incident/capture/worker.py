@@ -106,14 +106,13 @@ class CaptureWorker:
             existing = find_existing_capture(job.captures_dir, job.node, job.identity)
             if existing is not None and existing.is_finished:
                 return existing
+            if existing is not None and set(existing.encrypted_to) != set(self._recipients):
+                existing = None  # no single key would read both the earlier and the new files
             directory = Path(existing.directory) if existing is not None else self._create_directory()
             with (directory / repository.PROGRESS_FILE).open("ab") as progress_file:
                 self._lock(progress_file.fileno())
-                # After a change of capture.recipients, no single key would read both the earlier and the new files.
-                if existing is not None and existing.encrypted_to == self._recipients:
-                    self._captured = list(repository.read_captured_files(directory))
-                self._rewrite_progress_file(progress_file.fileno())
                 capture = self._write_initial_manifest(directory, existing)
+                self._rewrite_progress_file(progress_file.fileno())
                 self._capture_all(directory, progress_file.fileno())
                 capture = self._build_final_manifest(capture)
                 self._remove_unlisted_files(directory / repository.FILES_DIR)
@@ -128,9 +127,9 @@ class CaptureWorker:
         name = f"epoch-{job.request.epoch}-{job.node}-{job.identity}"
         directory = job.captures_dir / name
         number = 1
-        # A manifest here is unreadable, or it would have been resumed. Do not overwrite that capture.
+        # A manifest here is unreadable or names other recipients. Do not overwrite that capture.
         while path_exists(directory / repository.MANIFEST_FILE):
-            _log.warning("capture.unreadable_manifest_kept", node=job.node, directory=str(directory))
+            _log.warning("capture.earlier_attempt_kept", node=job.node, directory=str(directory))
             number += 1
             directory = job.captures_dir / f"{name}-{number}"
         make_directory(directory, None)
@@ -157,16 +156,14 @@ class CaptureWorker:
             directory=str(directory),
             end_of_wal=request.end_of_wal,
             divergence_lsn=None if job.wal_range is None else job.wal_range.divergence_lsn,
+            encrypted_to=self._recipients,
         )
         if existing is not None:
+            self._captured = list(repository.read_captured_files(directory))
             note = f"resumed after {len(self._captured)} files"
             capture = replace(capture, attempts=existing.attempts + 1, notes=(*existing.notes, note), files=())
         capture = replace(
-            capture,
-            state=CaptureState.RUNNING,
-            tool_versions=job.versions,
-            encrypted_to=self._recipients,
-            snapshot=job.snapshot or capture.snapshot,
+            capture, state=CaptureState.RUNNING, tool_versions=job.versions, snapshot=job.snapshot or capture.snapshot
         )
         write_durably(directory / repository.MANIFEST_FILE, capture.to_json(), None)
         return capture

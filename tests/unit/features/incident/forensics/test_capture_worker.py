@@ -373,9 +373,11 @@ async def test_snapshot_is_stored_with_its_time(
 def test_resumed_capture_is_readable_with_the_current_key(job: CaptureJob, tmp_path: Path, before: str) -> None:
     current = Encryptor([str(KEY.to_public())])
     other = Encryptor([str(pyrage.x25519.Identity.generate().to_public())])
-    (earlier,) = interrupt(job, 1, encryptor={"other key": other, "same key": current}.get(before)).files
+    interrupted = interrupt(job, 1, encryptor={"other key": other, "same key": current}.get(before))
+    (earlier,) = interrupted.files
     manifest = capture(job, encryptor=current)
     assert (manifest.encrypted_to, earlier in manifest.files) == (current.recipients, before == "same key")
+    assert Path(interrupted.directory, "files", earlier.stored_name).exists()
     assert read_tree(Path(manifest.directory, "files")).keys() == {f"{name}.age" for name in FILES}
     write_tree(tmp_path, {"key": str(KEY)})
     _, data_dir = unpack_capture(Path(manifest.directory), tmp_path / "key", tmp_path)
