@@ -14,6 +14,8 @@ from holdfast.core.sql.script import analyze
 _ADDING: Final = ("insert", "update", "merge", "create", "refresh", "reindex", "cluster", "call", "do")
 _FREEING: Final = ("delete", "truncate", "drop", "vacuum")
 _CANDIDATE: Final = re.compile(rf"\b(?:{'|'.join(_ADDING)}|into|copy|full)\b".encode(), re.IGNORECASE)
+_ANALYZE: Final = re.compile(rb"\banaly[sz]e\b", re.IGNORECASE)
+"""The option of EXPLAIN, which can also be quoted."""
 _PLAIN_WRITE: Final = re.compile(rb"\s*(?:insert|update)\b", re.IGNORECASE)
 
 
@@ -39,8 +41,10 @@ def _adds_data(statement: Statement) -> bool:
             return bool(statement.name(1)) and "to" not in words  # the TO after a long query may be cut off
         case "vacuum":
             return "full" in words
-        case "explain" if not statement.has_word("analyze", "analyse"):
+        case "explain" if not _ANALYZE.search(statement.sql):
             return False
+        case "explain" if "create" in words:
+            return True
         case "select" | "with" | "explain":
             # Unlike UPDATE, the locking clauses FOR UPDATE and FOR NO KEY UPDATE have no SET.
             return "into" in words or ("update" in words and "set" in words)

@@ -222,6 +222,8 @@ def test_policy_turns_off_single_incidents() -> None:
             "delete from t; insert into t values (1)",
             "explain analyze insert into t values (1)",
             "explain (analyse) insert into t values (1)",
+            'explain ("analyze") insert into t values (1)',
+            "explain analyze create table u as select 1",
             "create index on t (a)",
         ),
     ],
