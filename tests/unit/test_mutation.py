@@ -56,11 +56,11 @@ def to_bits(*lines: int) -> int:
 
 
 def test_recording_follows_an_edit() -> None:
-    tests = {"near": RecordedTest(0, {"a.py": to_bits(1)}), "far": RecordedTest(0, {"a.py": to_bits(3, 4)})}
+    tests = {"near": RecordedTest(0, {"a.py": to_bits(1)}), "far": RecordedTest(0, {"a.py": to_bits(4)})}
     recording = Recording(tests, {"a.py": "a\nb\nc\nd\n"}, arcs={"a.py": {(1, 2), (3, 4), (4, -3)}})
     recording.follow_sources({"a.py": "a\ncall\nthe new file\nc\nd\n", "new.py": "x\ny\n"})
     assert tests["near"].lines == {"a.py": to_bits(1, 2, 3), "new.py": to_bits(1, 2)}
-    assert tests["far"].lines == {"a.py": to_bits(4, 5)}
+    assert tests["far"].lines == {"a.py": to_bits(5)}
     assert recording.arcs == {"a.py": {(4, 5), (5, -4)}, "new.py": set()}
 
 

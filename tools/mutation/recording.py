@@ -169,7 +169,7 @@ def _compare(old: str, new: str) -> _Edit:
         if tag == "equal":
             edit.numbers.update(zip(range(old_start + 1, old_end + 1), new_lines, strict=True))
         else:
-            edit.near_bits |= sum(1 << line for line in range(max(old_start + 1 - _NEAR_LINES, 0), old_end + 1))
+            edit.near_bits |= sum(1 << line for line in range(max(old_start + 1 - _NEAR_LINES, 0), old_end + 2))
             edit.new_bits |= sum(1 << line for line in new_lines)
     return edit
 

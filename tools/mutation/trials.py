@@ -107,7 +107,7 @@ class Trials:
     def _find_failure(self, mutant: Mutant, names: list[str]) -> str:
         """Return a test that fails with the mutant and passes without it, or "".
 
-        A test with servers must fail twice, because a busy machine can also make it fail.
+        It must also fail alone, because a busy machine or an earlier test can make it fail.
         """
         for _ in range(_ATTEMPTS_MAX):
             test = self._run(mutant, names) if names else ""
@@ -115,7 +115,7 @@ class Trials:
                 break
             if not self._passes_alone.get(test):
                 self._passes_alone[test] = not self._run(None, [test])
-            if self._passes_alone[test] and (not _estimate_servers_s(test) or self._run(mutant, [test])):
+            if self._passes_alone[test] and self._run(mutant, [test]):
                 return test
             names = [name for name in names if name != test]
         return ""
