@@ -35,6 +35,7 @@ settings.register_profile("shared-machine", deadline=None, max_examples=60)
 settings.load_profile("shared-machine")
 
 _AGENT_LOG_LINES = 40
+_LOG_CONFIG = structlog.get_config()
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -62,7 +63,8 @@ def _freeze_heap() -> None:
 @pytest.fixture(autouse=True)
 def _restore_logging() -> Iterator[None]:
     """Undo the log configuration of a command that ran in this process, which would hide messages from later tests."""
-    configure, saved = structlog.configure, structlog.get_config()
+    configure = structlog.configure
+    configure(**_LOG_CONFIG)  # an object that a test module creates on import may have changed it
 
     def configure_without_cache(**options: Any) -> None:
         options["cache_logger_on_first_use"] = False  # a cached logger would keep its level
@@ -70,7 +72,7 @@ def _restore_logging() -> Iterator[None]:
 
     with mock.patch.object(structlog, "configure", configure_without_cache):
         yield
-    configure(**saved)
+    configure(**_LOG_CONFIG)
 
 
 @pytest.fixture
