@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 import psycopg
 import pytest
@@ -16,7 +15,6 @@ from holdfast.core.model.hold import HoldRequest
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session import sequence_values
-from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.read_routing import ReadRouter
 from tests.support.proxy.cluster import KEYS, Pair, fetch, until
@@ -255,17 +253,12 @@ async def test_wait_for_a_standby_ends_while_the_values_are_saved(
             await may_continue.wait()
         return prepared[-1]
 
-    def route_after_a_wait(router: ReadRouter, text: bytes) -> Wait:
-        """After a preparation that chose the primary, a read could otherwise reach the standby without a wait."""
-        return Wait(partial(router._acquire_for_read, router._replicas.list_readable(), text))
-
     trio.run(SEQUENCES)
     client = await trio.connect()
     await client.send(INSERT, "set holdfast.route = 'auto'")
     (session,) = trio.proxy._sessions.values()
     assert session.server is not None
     monkeypatch.setattr(ReadRouter, "_prepare", prepare_slowly)
-    monkeypatch.setattr(ReadRouter, "_route_read", route_after_a_wait)
 
     async def send_until_routed() -> None:
         while not any(prepared):  # at first, no standby connection may be ready

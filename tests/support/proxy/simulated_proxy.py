@@ -383,17 +383,17 @@ def sim(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedProxy]:
     loop.run_until(_START_S)  # the proxy takes a time of 0 for none
     asyncio.events._set_running_loop(loop)
     try:
-        with monkeypatch.context() as patch:
-            patch.setattr(time, "monotonic", loop.time)
-            patch.setattr(syscalls, "monotonic", loop.time)
-            patch.setattr(standbys, "StandbyPools", partial(StandbyPools, clock=loop.time))
-            patch.setattr(standbys, "is_port_reachable", _is_reachable)
-            proxy = SimulatedProxy(loop)
-            patch.setattr(standbys, "AgentWalSource", partial(_WalSource, proxy))
-            patch.setattr(server_connection, "_log_in", proxy.log_in)
-            patch.setattr(EffectChecker, "rate", proxy.rate_effect)
-            yield proxy
-            proxy.proxy._reactor.close()
-            loop.shut_down()
+        monkeypatch.setattr(time, "monotonic", loop.time)
+        monkeypatch.setattr(syscalls, "monotonic", loop.time)
+        monkeypatch.setattr(standbys, "StandbyPools", partial(StandbyPools, clock=loop.time))
+        monkeypatch.setattr(standbys, "is_port_reachable", _is_reachable)
+        proxy = SimulatedProxy(loop)
+        monkeypatch.setattr(standbys, "AgentWalSource", partial(_WalSource, proxy))
+        monkeypatch.setattr(server_connection, "_log_in", proxy.log_in)
+        monkeypatch.setattr(EffectChecker, "rate", proxy.rate_effect)
+        yield proxy
+        proxy.proxy._reactor.close()
+        loop.shut_down()
     finally:
+        monkeypatch.undo()  # with a separate context, undoing a test's later patch would bring ours back
         asyncio.events._set_running_loop(None)
