@@ -689,13 +689,13 @@ class ScriptedProxy:
 
 
 @pytest.fixture
-def proxy(request: pytest.FixtureRequest) -> Iterator[ScriptedProxy]:
+def proxy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedProxy]:
     """Yield a port with session pooling, unless the test is marked with `in_modes`. No session may leave anything."""
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        try:
-            scripted = ScriptedProxy(getattr(request, "param", ""), monkeypatch)
-            yield scripted
-            leaks = scripted.list_leaks()
-            assert not leaks, leaks
-        finally:
-            asyncio._set_running_loop(None)
+    try:
+        scripted = ScriptedProxy(getattr(request, "param", ""), monkeypatch)
+        yield scripted
+        leaks = scripted.list_leaks()
+        assert not leaks, leaks
+    finally:
+        monkeypatch.undo()  # also those of the test, which may replace ours
+        asyncio._set_running_loop(None)
