@@ -15,7 +15,7 @@ from tests.support.starvation import starve
 
 @pytest.fixture
 def busy_pid() -> Iterator[int]:
-    with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as process:
+    with subprocess.Popen(["sh", "-c", "while :; do :; done"], start_new_session=True) as process:
         yield process.pid
         process.kill()
 
