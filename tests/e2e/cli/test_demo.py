@@ -50,9 +50,9 @@ def test_demo_passes_and_keep_leaves_cluster_running(place: Path) -> None:
     # The running write of each writer is reported as rolled back: it asks for its server, which rules out a replay.
     assert statements["errors"] == result["writes"]["sqlstates"].get("40001", 0) <= 4, result["writes"]
     assert blocks["acknowledged"] + statements["acknowledged"] == result["writes"]["acknowledged"]
-    words = " ".join(output.split())
-    assert f"transaction blocks 0 / 0 ({blocks['acknowledged']:,} acknowledged)" in words
-    assert f"single statements {statements['errors']} / 0 ({statements['acknowledged']:,} acknowledged)" in words
+    ending = output.partition("PASSED")[2]
+    assert f"{result['writes']['acknowledged']:,} acknowledged" in ending
+    assert result["report"] in ending
     assert result["rejoined"] is True
     assert Path(result["report"]).is_file()
     (root,) = clusters(place)

@@ -47,5 +47,5 @@ def demo(
         if drill_args.hard or keep or directory is not None or nodes != 3:
             raise click.UsageError("the shop builds its own servers: omit --nodes, --keep, --dir and --hard.")
         ctx.exit(run_standalone(import_shop_catalogue().DEMO, drill_args))
-    passed = run_async(run_on_temporary_cluster(drill_args, nodes=nodes, keep=keep, directory=directory))
+    passed = run_async(run_on_temporary_cluster(drill_args, nodes=nodes, keep=keep, directory=directory, brief=True))
     ctx.exit(0 if passed else EXIT_FAILED)

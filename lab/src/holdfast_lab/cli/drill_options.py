@@ -143,9 +143,9 @@ def run_standalone(
 
 
 async def run_on_temporary_cluster(
-    drill_args: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None
+    drill_args: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None, brief: bool = False
 ) -> bool:
-    """Run primary-crash on a new cluster, and return whether it passed."""
+    """Run primary-crash on a new cluster, and return whether it passed. `brief` omits the table of figures."""
     from holdfast.system.logging_setup import configure_quiet_logs
     from holdfast_lab.sandbox.startup import temporary_cluster
 
@@ -156,7 +156,7 @@ async def run_on_temporary_cluster(
         nodes=nodes, progress=steps, directory=directory, on_primary_ready=_preload_drill_modules
     )
     async with cluster_context as cluster:
-        result = await _run_drill(drill_args, cluster, steps)
+        result = await _run_drill(drill_args, cluster, brief=brief)
         if keep:
             cluster.detach()
     if keep:
@@ -179,7 +179,7 @@ async def run_on_existing_cluster(drill_args: DrillArguments, directory: Path) -
             f"--dir {directory}: the cluster is not running; start it with `holdfast up --dir {directory}`"
         )
     try:
-        result = await _run_drill(drill_args, cluster, StepPrinter(err=drill_args.as_json))
+        result = await _run_drill(drill_args, cluster, brief=False)
     finally:
         await cluster.close()
     return result.passed
@@ -190,7 +190,7 @@ def _preload_drill_modules() -> None:
     import holdfast_lab.drill.progress  # noqa: F401
 
 
-async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
+async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, *, brief: bool) -> DrillResult:
     from holdfast_lab.drill.options import DrillOptions
     from holdfast_lab.drill.primary_crash import run_primary_crash
     from holdfast_lab.drill.progress import make_observer
@@ -202,7 +202,7 @@ async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, steps: S
         checkpoint=drill_args.hard,
         report_path=drill_args.report_dir.absolute() / "report.html",
     )
-    observer = make_observer(plain=drill_args.plain, err=drill_args.as_json)
+    observer = make_observer(plain=drill_args.plain, err=drill_args.as_json, brief=brief)
     try:
         result = await run_primary_crash(cluster, options, observer)
     finally:

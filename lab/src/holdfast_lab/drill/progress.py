@@ -19,7 +19,7 @@ from holdfast.features.incident.phases import PHASES, find_phase_end_times
 from holdfast_lab.drill.load.workload import WorkloadCounters
 from holdfast_lab.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast_lab.drill.results.result import DrillResult
-from holdfast_lab.drill.results.summary import format_figures, format_headline
+from holdfast_lab.drill.results.summary import format_brief_summary, format_figures, format_headline
 
 SPARKLINE_CHARS = "▁▂▃▄▅▆▇█"
 SPARKLINE_SAMPLES = 40
@@ -40,15 +40,18 @@ PHASE_MESSAGES = {
 }
 
 
-def make_observer(*, plain: bool, err: bool = False) -> DrillObserver:
-    """Create the display on standard output, or on standard error if `err` is set."""
-    return make_console_observer(Console(stderr=err), plain=plain)
+def make_observer(*, plain: bool, err: bool = False, brief: bool = False) -> DrillObserver:
+    """Create the display on standard output, or on standard error if `err` is set.
+
+    With `brief`, it ends with a few sentences instead of the table of figures.
+    """
+    return make_console_observer(Console(stderr=err), plain=plain, brief=brief)
 
 
-def make_console_observer(console: Console, *, plain: bool) -> DrillObserver:
+def make_console_observer(console: Console, *, plain: bool, brief: bool = False) -> DrillObserver:
     if plain or not console.is_terminal or console.is_dumb_terminal:
-        return PlainProgress(console.file)
-    return LiveProgress(console)
+        return PlainProgress(console.file, brief=brief)
+    return LiveProgress(console, brief=brief)
 
 
 @dataclass
@@ -86,8 +89,9 @@ class _ProgressState:
 class PlainProgress:
     """Display that prints one line per stage or phase, and the counters once per second."""
 
-    def __init__(self, stream: IO[str]) -> None:
+    def __init__(self, stream: IO[str], *, brief: bool = False) -> None:
         self._stream = stream
+        self._brief = brief
         self._state = _ProgressState()
         self._printed_ms = 0.0
         self._previous: WorkloadCounters | None = None
@@ -135,6 +139,10 @@ class PlainProgress:
         self._print(f"{'PASSED' if result.passed else 'FAILED'}: {format_headline(result)}")
         for problem in result.problems:
             self._print(f"  problem: {problem}")
+        if self._brief:
+            for line in format_brief_summary(result):
+                self._print(f"  {line}")
+            return
         rows = format_figures(result)
         width = max(len(name) for name, _ in rows)
         for name, value in rows:
@@ -146,8 +154,9 @@ class PlainProgress:
 class LiveProgress:
     """Display that updates the stage, the failover phases and the write rate in place."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, *, brief: bool = False) -> None:
         self._console = console
+        self._brief = brief
         self._state = _ProgressState()
         self._stage = DrillStage.WAITING
         self._detail = ""
@@ -193,7 +202,7 @@ class LiveProgress:
     def on_end(self, result: DrillResult) -> None:
         self.on_stage(DrillStage.DONE)
         self.close()
-        self._console.print(_render_result(result))
+        self._console.print(_render_result(result, brief=self._brief))
 
     def close(self) -> None:
         live = self._live
@@ -277,10 +286,12 @@ def _sparkline(samples: list[WorkloadCounters]) -> str:
     )
 
 
-def _render_result(result: DrillResult) -> RenderableType:
+def _render_result(result: DrillResult, *, brief: bool) -> RenderableType:
     status, style = ("✓ Passed", "bold green") if result.passed else ("✗ Failed", "bold red")
     parts: list[RenderableType] = [Text.assemble("\n", (status, style), "  ", (format_headline(result), "bold"))]
     parts += [Text(f"  ✗ {problem}", style="red") for problem in result.problems]
+    if brief:
+        return Group(*parts, *(Text(f"  {line}") for line in format_brief_summary(result)))
     table = Table.grid(padding=(0, 3))
     table.add_column(style="dim")
     table.add_column()

@@ -129,3 +129,18 @@ def test_missed_target_is_stored_printed_and_reported() -> None:
     PlainProgress(stream).on_end(result)
     assert "432 ms (target ≤ 300 ms: missed)" in stream.getvalue()
     assert "≤ 300 ms</td><td>missed" in render_report(result, make_samples(), [])
+
+
+@pytest.mark.parametrize("plain", [True, False])
+def test_brief_ending_has_outcome_and_problems_but_leaves_phases_and_targets_to_the_report(plain: bool) -> None:
+    targets = (make_target(STALL, 432, "ms", at_most=300),)
+    result = make_result(passed=False, problems=("n3 differs",), targets=targets, slowest_client_ms=904.0)
+    stream = io.StringIO()
+    console = Console(file=stream, force_terminal=True, width=120, _environ={"TERM": "xterm"})
+    make_console_observer(console, plain=plain, brief=True).on_end(result)
+    report = render_report(result, make_samples(), [])
+    for fact in ("n3 differs", "904 ms", "12,345", "5 in doubt", "2 failed", "report.html"):
+        assert fact in stream.getvalue()
+    for detail in ("barrier", "300 ms"):
+        assert detail not in stream.getvalue()
+        assert detail in report

@@ -68,6 +68,8 @@ def format_summary(result: DrillResult) -> list[str]:
         parts.append("No other node was promoted during the drill.")
     else:
         parts.append(f"{result.new_primary} was promoted, and writes resumed after {format_duration(result.rto_ms)}.")
+    if result.new_primary is not None and result.slowest_client_ms is not None:
+        parts.append(f"The slowest client waited {format_duration(result.slowest_client_ms)}.")
     if writes.lost == 0 and not writes.duplicated:
         parts.append(f"All {format_count(writes.acknowledged)} acknowledged writes are present exactly once.")
     elif writes.lost:
@@ -89,6 +91,15 @@ def format_summary(result: DrillResult) -> list[str]:
     if result.rejoin_ms is not None and result.new_primary != result.old_primary:
         parts.append(f"{result.old_primary} rejoined as a standby after {format_duration(result.rejoin_ms)}.")
     return parts
+
+
+def format_brief_summary(result: DrillResult) -> list[str]:
+    """Return the lines with which the demo ends. The phases and the targets are left to the report."""
+    lines = format_summary(result)
+    if result.report is not None:
+        lines.append(f"Charts and details: {result.report}")
+    lines += [f"The cluster's own incident report: {path}" for path in result.incident_reports]
+    return lines
 
 
 def _format_comparison_summary(result: DrillResult, on: CriticalClientStats, off: CriticalClientStats) -> list[str]:
