@@ -149,7 +149,7 @@ nav:
       - reference/developer-options.md
       - reference/metrics.md
       - reference/events.md
-      - reference/http-routes.md
+      - HTTP routes: reference/http-routes.md
       - reference/compatibility.md
   - Internals:
       - internals/architecture.md

@@ -1,4 +1,4 @@
-"""The manual's prose is wrapped, and CONTRIBUTING.md names only paths that exist."""
+"""The manual is wrapped and navigable, and CONTRIBUTING.md names only paths that exist."""
 
 import re
 
@@ -17,6 +17,16 @@ def test_prose_is_wrapped() -> None:
         lines = _UNBREAKABLE.sub("", page.read_text()).splitlines()
         long_lines += [f"{relative(page)}: {line}" for line in lines if len(line) > MAX_COLUMNS]
     assert not long_lines, "\n".join(long_lines)
+
+
+def test_list_of_tasks_leads_to_every_administration_page() -> None:
+    index = ROOT / "docs/admin/index.md"
+    linked = set(re.findall(r"\]\(([\w-]+\.md)", index.read_text()))
+    assert {page.name for page in index.parent.glob("*.md")} - linked == {index.name}
+
+
+def test_no_page_has_a_diagram_that_the_site_cannot_render() -> None:
+    assert [relative(page) for page in ROOT.glob("docs/**/*.md") if "```mermaid" in page.read_text()] == []
 
 
 def test_paths_for_contributors_exist() -> None:
