@@ -44,7 +44,7 @@ def list_rules() -> tuple[RuleRow, ...]:
 
 
 _START_PHASES = {
-    GoalState.BOOTSTRAP: "[*]",
+    GoalState.BOOTSTRAP: "(new)",
     GoalState.PROMOTE: EpochPhase.PROMOTING.value,
     GoalState.SWITCHOVER: EpochPhase.SERVING.value,
 }
@@ -52,7 +52,7 @@ _START_PHASES = {
 
 
 def render_state_diagram() -> str:
-    """Return the phase transitions of an epoch as a Mermaid state diagram."""
+    """Return the phase transitions of an epoch as text, one to a line, with their rules."""
     transitions: dict[tuple[str, str], list[str]] = {}
     for (_, goal_state), node_rule in STATE_TABLE.items():
         if node_rule.next_phase is not None:
@@ -61,5 +61,5 @@ def render_state_diagram() -> str:
     for (phase, _), rule in COORDINATION_TABLE.items():
         if rule.next_phase is not None:
             transitions.setdefault((phase.value, rule.next_phase.value), []).append(rule.id)
-    lines = [f"    {a} --> {b}: {', '.join(dict.fromkeys(ids))}" for (a, b), ids in transitions.items()]
-    return "\n".join(["stateDiagram-v2", *lines]) + "\n"
+    lines = [f"{a:<9} --> {b:<9}   {', '.join(dict.fromkeys(ids))}" for (a, b), ids in transitions.items()]
+    return "\n".join(lines) + "\n"

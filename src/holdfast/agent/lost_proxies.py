@@ -1,6 +1,6 @@
 """Service that ends the sessions of a lost or frozen proxy, whose transactions would keep their locks.
 
-docs/internals/decisions/2027-01-01-lost-proxies.md gives the reasons.
+docs/internals/failure-detection.md, "Failures of other processes", gives the reasons.
 """
 
 import time

@@ -1,6 +1,6 @@
 """Service that keeps subscriptions from confirming rows that a failover could lose.
 
-A publisher never sends a confirmed transaction again. See docs/internals/decisions/2026-12-28-subscriptions.md.
+A publisher never sends a confirmed transaction again. See docs/internals/durability.md, "Subscriptions".
 """
 
 from collections.abc import Callable, Sequence

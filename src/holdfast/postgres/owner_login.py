@@ -1,7 +1,7 @@
 """Short-lived logins for statements that can run users' code.
 
 Any query on a table can do that, because the planner evaluates constant parts of index expressions. ``SET ROLE`` is no
-boundary, since the code can undo it. See docs/internals/decisions/2027-01-01-the-login-is-the-boundary.md.
+boundary, since the code can undo it. See docs/internals/superuser.md.
 """
 
 import asyncio

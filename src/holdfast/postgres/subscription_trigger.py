@@ -1,7 +1,7 @@
 """The event trigger that makes a subscription synchronous in the transaction that creates or alters it.
 
 The operator installs it with ``holdfast apply``. Only a cluster that has an enabled subscription needs it; in any
-other, apply workers send no feedback. See docs/internals/decisions/2026-12-28-subscriptions.md.
+other, apply workers send no feedback. See docs/internals/durability.md, "Subscriptions".
 """
 
 from typing import Final

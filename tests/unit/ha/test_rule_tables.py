@@ -16,7 +16,7 @@ def test_documented_diagram_matches_rule_tables() -> None:
     text = PAGE.read_text()
     before, rest = text.split(BEGIN)
     _, after = rest.split(END)
-    drawn = f"{before}{BEGIN}```mermaid\n{render_state_diagram()}```\n{END}{after}"
+    drawn = f"{before}{BEGIN}```text\n{render_state_diagram()}```\n{END}{after}"
     if os.environ.get("HOLDFAST_REWRITE") == "1":
         PAGE.write_text(drawn)
     assert PAGE.read_text() == drawn

@@ -1,6 +1,6 @@
 """The configuration of keepalived and of the packet filter, and the priority of a host (pure).
 
-docs/internals/decisions/2026-12-29-virtual-address.md and 2027-01-02-unicast-address.md give the reasons.
+docs/internals/virtual-address.md gives the reasons.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Preservation and analysis of divergent WAL before pg_rewind destroys it (docs/internals/protocol.md)."""
+"""Preservation and analysis of divergent WAL before pg_rewind destroys it (docs/internals/rejoin.md)."""
 
 import asyncio
 import contextlib
