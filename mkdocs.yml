@@ -175,6 +175,9 @@ nav:
       - internals/procedures.md
       - internals/migrations.md
       - internals/upgrade-in-place.md
+      - internals/upgrade-second-cluster.md
+      - internals/deployment.md
+      - internals/client-library.md
       - internals/first-response.md
       - internals/health-checks.md
       - internals/incident-analysis.md

@@ -1,6 +1,6 @@
 """Classification of lost commits by the response that their clients received.
 
-See docs/internals/decisions/2027-01-01-client-responses.md.
+See docs/internals/incident-analysis.md#what-the-client-was-told.
 """
 
 from collections import Counter, defaultdict

@@ -1,4 +1,4 @@
-"""The access of sidecar proxies to the agent and to etcd. See docs/internals/decisions/2027-01-05-sidecars.md."""
+"""The access of sidecar proxies to the agent and to etcd. See docs/internals/proxy.md#sidecars."""
 
 from collections.abc import Iterator
 from contextlib import aclosing, suppress

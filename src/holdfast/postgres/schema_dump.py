@@ -2,7 +2,7 @@
 
 pg_dump lists the objects in its snapshot, but the server prints their expressions with the newest names and
 definitions. An owner who exchanges two schemas meanwhile therefore changes which function an expression calls, and no
-lock prevents that. See docs/internals/decisions/2026-12-28-upgrade-untrusted-code.md.
+lock prevents that. See docs/internals/upgrade-second-cluster.md#code-of-other-roles.
 """
 
 from collections.abc import Awaitable, Callable

@@ -2,7 +2,7 @@
 
 A request that arrives after the commit record ends the wait for synchronous replication, and so shows other sessions a
 commit that a failover can lose (SyncRepWaitForLSN in syncrep.c). If the statement may commit, the proxy therefore first
-asks what its backend is waiting for. See docs/internals/decisions/2026-12-28-cancel-requests.md.
+asks what its backend is waiting for. See docs/internals/proxy.md#cancel-requests.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Requests to the other proxy processes of the cluster. See docs/internals/decisions/2026-12-29-proxy-peers.md."""
+"""Requests to the other proxy processes of the cluster. See docs/internals/proxy.md#requests-between-proxies."""
 
 from __future__ import annotations
 

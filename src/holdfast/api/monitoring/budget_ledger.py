@@ -1,4 +1,4 @@
-"""A proxy's part of the error budget ledger in the DCS (docs/internals/decisions/2026-12-26-error-budget-ledger.md)."""
+"""A proxy's part of the error budget ledger in the DCS (docs/internals/first-response.md#the-error-budget)."""
 
 import secrets
 from collections import Counter

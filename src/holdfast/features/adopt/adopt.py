@@ -1,4 +1,4 @@
-"""The plan that adopts one node (docs/internals/decisions/2026-12-25-adoption.md).
+"""The plan that adopts one node (docs/internals/deployment.md#adoption).
 
 The primary is prepared first, then each standby. A second run on the primary enables the quorum and only then creates
 the cluster state, so the agents start in a state that the failover protocol could have produced itself.

@@ -1,4 +1,4 @@
-"""The history of a cluster's configuration in its repository (docs/internals/decisions/2026-12-28-stored-settings.md).
+"""The history of a cluster's configuration in its repository (docs/internals/archiving.md#stored-settings).
 
 Each version is the immutable object ``configuration/<timeline>-<LSN>-<time>-<SHA-256>.json``. A marker of the same name
 in ``configuration-index/`` is written after it and removed before it, and so reveals its loss.

@@ -1,6 +1,6 @@
 """Changes of the DCS record that decides which cluster is writable, for the commands and the agents.
 
-See docs/internals/decisions/2026-12-26-upgrade-fence.md. All functions raise `DcsUnavailableError`.
+See docs/internals/upgrade-second-cluster.md#the-fence. All functions raise `DcsUnavailableError`.
 """
 
 from collections.abc import Awaitable, Callable

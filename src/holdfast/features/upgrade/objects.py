@@ -4,7 +4,7 @@ The function ``read_fence`` returns ``2 * generation``, plus 1 while writes are 
 is in the function's text, because every transaction sees the newest definition, whatever its snapshot, and only a
 superuser can change it. Each writing transaction holds a lock on the table ``marker``, so an exclusive lock on that
 table waits for all of them. Its one row is replicated, and shows how far a subscriber has got.
-See docs/internals/decisions/2026-12-26-upgrade-fence.md.
+See docs/internals/upgrade-second-cluster.md#the-fence.
 """
 
 import hashlib

@@ -1,6 +1,6 @@
 """The catalog query for code of other roles that PostgreSQL would run as a superuser during an upgrade (pure).
 
-See docs/internals/decisions/2026-12-28-upgrade-untrusted-code.md.
+See docs/internals/upgrade-second-cluster.md#code-of-other-roles.
 """
 
 from string import Template

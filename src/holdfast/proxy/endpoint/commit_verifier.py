@@ -1,7 +1,7 @@
 """Verification of commits whose wait for synchronous replication may have been interrupted without a warning.
 
 PostgreSQL reports success for such a commit (SyncRepWaitForLSN in syncrep.c). The session withholds the response until
-the primary's agent has supplied evidence. See docs/internals/decisions/2026-12-25-commit-verification.md.
+the primary's agent has supplied evidence. See docs/internals/durability.md#commit-verification.
 """
 
 from __future__ import annotations

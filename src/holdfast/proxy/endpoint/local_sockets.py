@@ -1,6 +1,6 @@
 """Connections to the Unix socket of a server on this host, for logins that TCP would authenticate in the same way.
 
-docs/internals/decisions/2027-01-05-unix-socket.md gives the reasons.
+docs/internals/proxy.md#logins gives the reasons.
 """
 
 from __future__ import annotations

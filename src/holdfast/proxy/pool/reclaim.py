@@ -1,7 +1,7 @@
 """Sharing of a full server among the pools of all proxy processes.
 
 PostgreSQL enforces its limits. A process that it refuses asks all processes, including itself, to release pooled
-connections. See docs/internals/decisions/2026-12-29-proxy-peers.md.
+connections. See docs/internals/proxy.md#requests-between-proxies.
 """
 
 from __future__ import annotations

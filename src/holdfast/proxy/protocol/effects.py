@@ -2,7 +2,7 @@
 
 Every word of a text is taken for the name of all routines and relations that have it, in any schema. From these, the
 proof follows everything that the server can run on their behalf. See
-docs/internals/decisions/2027-01-02-replay-by-default.md.
+docs/internals/proxy.md#effects-outside-the-database.
 
 An object's *key* is ``n`` and a name, ``p`` and the OID of a routine, ``r`` and the OID of a relation, or one of the
 two constants below.

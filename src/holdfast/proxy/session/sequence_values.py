@@ -3,7 +3,7 @@
 PostgreSQL cannot set them without changing or locking the sequence. They are therefore read before a planned move, and
 inserted into a SELECT that asks for them. A new backend never returns a wrong value, but only an error, and that
 error ends the session, as does a statement that could catch it.
-See docs/internals/decisions/2027-01-02-sequence-values.md.
+See docs/internals/proxy.md#saved-sequence-values.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The two clusters of a major upgrade, with a model of the fence and the logical replication.
 
 An application commits in each cluster whose fence is open, after every change. The model checks the invariants of
-docs/internals/decisions/2026-12-26-upgrade-fence.md each time.
+docs/internals/upgrade-second-cluster.md#the-fence each time.
 """
 
 import asyncio

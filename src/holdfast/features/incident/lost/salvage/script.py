@@ -1,7 +1,7 @@
 """Generation of the psql script that restores lost transactions. The operator reviews and runs it.
 
 For each failover and database, the script loads the lost rows into the temporary tables of ``begin.sql``, and runs
-``restore.sql`` on them (docs/internals/decisions/2027-01-01-recovery-scripts-verify-their-outcome.md).
+``restore.sql`` on them (docs/internals/incident-analysis.md#recovery-scripts).
 """
 
 import json
