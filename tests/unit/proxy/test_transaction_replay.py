@@ -144,7 +144,7 @@ async def test_client_that_disconnects_while_held_leaves_no_replay() -> None:
         assert not harness.new_backends
 
 
-# 1. The first attempt can never commit.
+# The first attempt can never commit.
 
 
 @pytest.mark.parametrize("requests", [["begin", INSERT, "commit"], ["begin", INSERT, extended("commit")]])
@@ -189,7 +189,7 @@ async def test_complete_transactions_of_a_pipeline_are_not_repeated() -> None:
         assert harness.sent_after_crash == m.query("begin") + m.query("select 2")
 
 
-# 2. A newer epoch serves, and commits needed a quorum.
+# A newer epoch serves, and commits needed a quorum.
 
 
 async def test_terminated_backend_is_not_replayed_by_a_later_failover() -> None:
@@ -269,7 +269,7 @@ async def test_cancel_request_of_an_idle_client_is_ignored() -> None:
         assert await harness.run("commit") == COMMITTED
 
 
-# 3, 4 and 10. Everything matches before COMMIT is sent; otherwise the client gets the usual error.
+# Everything matches before COMMIT is sent; otherwise the client gets the usual error.
 
 
 @both_pool_modes
@@ -330,7 +330,7 @@ async def test_replayed_commit_has_a_new_token(requests: list[str | bytes], perc
         assert first != second
 
 
-# 5. The session is restored as it was at BEGIN.
+# The session is restored as it was at BEGIN.
 
 
 @both_pool_modes
@@ -360,7 +360,7 @@ async def test_pinned_session_is_not_replayed() -> None:
         await assert_not_replayed(harness, "session_state")
 
 
-# 6, 7 and 8. Statements, effects and locks that rule out a replay.
+# Statements, effects and locks that rule out a replay.
 
 
 @pytest.mark.parametrize(
@@ -488,7 +488,7 @@ async def test_partly_delivered_result_is_not_replayed() -> None:
         await assert_not_replayed(harness, "partial_result")
 
 
-# 9. One attempt, through admission and quarantine, within limits.
+# One attempt, through admission and quarantine, within limits.
 
 
 async def test_transaction_is_replayed_only_once() -> None:
