@@ -3,7 +3,7 @@
 import argparse
 import json
 import sys
-from collections.abc import Iterable
+from collections import defaultdict
 from dataclasses import asdict, astuple, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,12 +11,7 @@ from pathlib import Path
 from holdfast import __version__
 from holdfast.cli.manual import EXPANSIONS_FILE
 from holdfast_lab.drill.catalogue import CATALOGUE
-from holdfast_lab.drill.region.scenarios import REGION_DRILLS
 from holdfast_lab.drill.results.measurement import Measurement
-from holdfast_lab.drill.scenario import Drill
-from holdfast_lab.drill.standalone import StandaloneDrill
-from shop_drills.catalogue import load_drills
-from shop_drills.trial import ShopDrill
 from tools import frameworks
 from tools.guide import GUIDE, render_expansions, store_results
 
@@ -24,9 +19,6 @@ ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "internals" / "drills.md"
 TARGETS_PAGE = PAGE.with_name("missed-targets.md")
 MISSED_TARGETS = ROOT / "lab" / "results" / "missed-targets.jsonl"
-HEADER = (
-    "\n| Drill | Faults and repairs | Failover | Stall: target / maximum | What it shows |\n|---|---|---|---|---|\n"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,20 +67,17 @@ def format_missed_targets() -> str:
     return table
 
 
-def format_row(drill: Drill) -> str:
-    expect = drill.expect
-    failover = {True: "yes", False: "no", None: "either"}[expect.failover]
-    stall = f"{expect.target_stall_ms / 1000:g} s / {expect.max_stall_ms / 1000:g} s"
-    faults = "; ".join(step.action.description for step in (*drill.prepare, *drill.steps, *drill.repair))
-    if any(volume.with_agent for _, volume in drill.volumes):
-        faults = f"with the agent's state and log on the same file system: {faults}"
-    suffix = "" if expect.allow_errors else "; no client error, no dropped connection"
-    return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{suffix} |\n"
-
-
-def format_standalone_table(drills: Iterable[StandaloneDrill | ShopDrill]) -> str:
-    rows = (f"| `{d.name}` | {d.fault} | {d.proves} |\n" for d in drills)
-    return "\n| Drill | Faults | What it shows |\n|---|---|---|\n" + "".join(rows)
+def format_expectations() -> str:
+    """Return the table of the catalogue's drills, with one row for those that expect the same."""
+    names = defaultdict(list)
+    for drill in CATALOGUE.values():
+        expect = drill.expect
+        failover = {True: "Required", False: "Forbidden", None: "Allowed"}[expect.failover]
+        names[failover, expect.target_stall_ms, expect.max_stall_ms].append(f"`{drill.name}`")
+    table = "\n| Failover | Target stall (s) | Maximum (s) | Drills |\n|---|--:|--:|---|\n"
+    for (failover, target_ms, max_ms), drills in sorted(names.items()):
+        table += f"| {failover} | {target_ms / 1000:g} | {max_ms / 1000:g} | {', '.join(drills)} |\n"
+    return table
 
 
 def replace_block(page: str, name: str, text: str) -> str:
@@ -99,9 +88,7 @@ def replace_block(page: str, name: str, text: str) -> str:
 
 def render_pages() -> dict[Path, str]:
     page = PAGE.read_text()
-    expected = replace_block(page, "drills", HEADER + "".join(map(format_row, CATALOGUE.values())))
-    expected = replace_block(expected, "region drills", format_standalone_table(REGION_DRILLS.values()))
-    expected = replace_block(expected, "shop drills", format_standalone_table(load_drills().values()))
+    expected = replace_block(page, "drills", format_expectations())
     targets = replace_block(TARGETS_PAGE.read_text(), "missed targets", format_missed_targets())
     applications = replace_block(frameworks.PAGE.read_text(), "result", frameworks.format_result())
     applications = replace_block(applications, "pools", frameworks.format_pools())
