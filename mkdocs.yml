@@ -21,10 +21,6 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Decision records are listed on their index page.
-not_in_nav: |
-  /internals/decisions/20*.md
-
 nav:
   - Overview: index.md
   - guide.md
@@ -153,44 +149,49 @@ nav:
       - reference/compatibility.md
   - Internals:
       - internals/architecture.md
-      - internals/features.md
-      - internals/scenarios.md
-      - internals/guarantee-tests.md
+      - Failover:
+          - internals/protocol.md
+          - internals/failure-detection.md
+          - internals/rejoin.md
+          - internals/durability.md
+          - internals/repairs.md
+          - internals/health-checks.md
+      - Proxy:
+          - internals/proxy.md
+          - internals/overload.md
+          - internals/read-routing.md
+          - internals/replication-connections.md
+      - Rules for all code:
+          - internals/features.md
+          - internals/waiting.md
+          - internals/superuser.md
+          - internals/untrusted-input.md
+          - internals/formats.md
+          - internals/background-process.md
+          - internals/procedures.md
+      - Features:
+          - internals/incident-analysis.md
+          - internals/archiving.md
+          - internals/first-response.md
+          - internals/regions.md
+          - internals/migrations.md
+          - internals/upgrade-in-place.md
+          - internals/upgrade-second-cluster.md
+          - internals/deployment.md
+          - internals/virtual-address.md
+          - internals/client-library.md
+      - Testing:
+          - internals/development.md
+          - internals/simulator.md
+          - internals/drills.md
+          - internals/shop-drills.md
+          - internals/scenarios.md
+          - internals/guarantee-tests.md
+          - internals/isolation-checker.md
+          - internals/generated-sessions.md
+          - internals/benchmarks.md
+      - Releasing:
+          - internals/packages.md
+          - internals/releases.md
+      - internals/decisions.md
       - internals/glossary.md
-      - internals/protocol.md
-      - internals/failure-detection.md
-      - internals/durability.md
-      - internals/superuser.md
-      - internals/untrusted-input.md
-      - internals/virtual-address.md
-      - internals/background-process.md
-      - internals/rejoin.md
-      - internals/repairs.md
-      - internals/proxy.md
-      - internals/overload.md
-      - internals/read-routing.md
-      - internals/replication-connections.md
-      - internals/archiving.md
-      - internals/regions.md
-      - internals/procedures.md
-      - internals/migrations.md
-      - internals/upgrade-in-place.md
-      - internals/upgrade-second-cluster.md
-      - internals/deployment.md
-      - internals/client-library.md
-      - internals/first-response.md
-      - internals/health-checks.md
-      - internals/incident-analysis.md
-      - internals/simulator.md
-      - internals/waiting.md
-      - internals/isolation-checker.md
-      - internals/generated-sessions.md
-      - internals/drills.md
-      - internals/shop-drills.md
-      - internals/benchmarks.md
-      - internals/missed-targets.md
-      - internals/development.md
-      - internals/formats.md
-      - internals/packages.md
-      - internals/releases.md
-      - Decision records: internals/decisions/index.md
