@@ -1,1 +1,8 @@
-"""Several proxy processes as one service (docs/internals/decisions/2026-12-29-proxy-workers.md)."""
+"""Several proxy processes as one service (docs/internals/decisions/2026-12-29-proxy-workers.md).
+
+One process uses one CPU, so ``proxy.workers`` can start several. Read the modules in this order:
+
+1. `supervisor` owns the ports and starts the workers (`worker_set`). Each `worker` is a complete proxy.
+2. `shares` divides the limits of the service among the workers, and `limits` applies the result in each.
+3. `service_status` and `service_console` answer for the whole service, with `status_merge` and `show_merge`.
+"""
