@@ -154,7 +154,11 @@ class _ClientDisconnectedError(Exception):
 
 
 class ProxyClient(asyncio.Protocol):
-    """A client's connection."""
+    """A client's connection.
+
+    A task reads the startup packets, authenticates the client and creates its `session`. From then on, the session
+    receives all input, and this object only provides its `ClientConnection`.
+    """
 
     __slots__ = (
         *("__weakref__", "_address", "_buffer", "_can_restart_login", "_cancel_task", "_context", "_credentials"),

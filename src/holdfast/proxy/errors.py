@@ -65,6 +65,7 @@ def build_loss_response(
 
 
 def build_outcome_unknown_error(reason: str) -> m.ErrorReport:
+    """Build the error 08007, for work that may have committed. ``reason`` describes the loss."""
     return m.error(
         "08007",
         "server connection lost: the statement may or may not have been committed",
@@ -92,6 +93,7 @@ def _build_result_lost_error(reason: str) -> m.ErrorReport:
 
 
 def build_transaction_lost_error(reason: str) -> m.ErrorReport:
+    """Build the error 57P01, for work that has certainly not committed. ``reason`` describes the loss."""
     return m.error(
         ADMIN_SHUTDOWN, "server connection lost: the transaction was not committed", detail=reason, hint=_RETRY_HINT
     )

@@ -1,7 +1,7 @@
 """Proxy-side enforcement of traffic class timeouts.
 
-The agent normally enforces them on the server (`tuning.workload`). The proxy ends the session later, in case the
-backend does not react to signals or the agent is down.
+The agent normally enforces them on the server (`features.monitoring.workload`). The proxy ends the session later, in
+case the backend does not react to signals or the agent is down. `session.deadlines` applies this module's rule.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SessionWait:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineViolation:
-    """An exceeded timeout. `rule` is a key of `tuning.workload.rules.RULES`."""
+    """An exceeded timeout. `rule` is a key of `core.model.first_response.RULES`."""
 
     rule: str
     setting: str

@@ -63,6 +63,7 @@ class LookupSource(Enum):
     STANDBY = auto()
     """An agent whose server may lack the latest changes."""
     CACHE = auto()
+    """An earlier lookup, because none is possible now."""
 
 
 class LookupResult(NamedTuple):
@@ -160,7 +161,10 @@ class AuthQueryRunner:
                 return result
 
     async def refresh_from(self, target: ServerTarget, name: str, since_s: float, timeout_ms: int) -> bool:
-        """Update a user's credentials with an answer of one server's agent from after ``since_s``, if it gives one."""
+        """Update a user's credentials from the agent of ``target``, and return whether that agent has answered.
+
+        A running request is shared only if it was created after the monotonic time ``since_s``.
+        """
         url = self.agents.find_url(target)
         if not url or self.agents.is_slow(url):
             return False

@@ -1,4 +1,7 @@
-"""Requests for a `CatalogVersion` to the agent of a session's server."""
+"""Requests for a `CatalogVersion` to the agent of a session's server.
+
+If the version shows that the catalog has not changed, the session need not read it (`pool.catalog`).
+"""
 
 from __future__ import annotations
 
@@ -108,7 +111,7 @@ class CatalogVersionClient:
         return bool(target.api_url and self._routing.agents.token.headers)
 
     async def release(self, target: ServerTarget, database: str) -> None:
-        """Ask the agent to leave a database, or all if the name is empty. Failures are ignored."""
+        """Ask the agent to close its connection to a database, or to all if the name is empty. Failures are ignored."""
         try:
             async with Wait(ProxyTimeouts.catalog_release_timeout_ms / 1000):
                 await self._routing.agents.request(target.api_url, _add_query(CATALOG_RELEASE_PATH, database), b"")

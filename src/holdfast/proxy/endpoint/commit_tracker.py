@@ -58,7 +58,11 @@ class CommitTracker(TokenSource):
         self.is_enabled = self.routing.policy.commit_tracking and bool(self.routing.agents.token.headers)
 
     async def resolve_outcome(self, token: CommitToken, timeout_ms: int) -> TransactionOutcome:
-        """Return COMMITTED or ABORTED, or UNKNOWN if the WAL is no longer available or the timeout expires."""
+        """Return whether the transaction that wrote ``token`` has committed, waiting for a primary if necessary.
+
+        The result is COMMITTED or ABORTED. It is UNKNOWN if the WAL is no longer available, the agent rejects the
+        proxy's credential, or ``timeout_ms`` has passed.
+        """
         future: asyncio.Future[TransactionOutcome] = asyncio.get_running_loop().create_future()
         self._pending_lookups[token.text] = TokenQuery(token.text, token.epoch, token.after_lsn, token.pid), future
         if self._lookup_task is None or self._lookup_task.done():
@@ -77,7 +81,9 @@ class CommitTracker(TokenSource):
     async def follow_wal(self, sessions: Sized) -> None:
         """Sample the primary's WAL position while there are ``sessions``, until cancelled.
 
-        A lookup reads a limited amount of WAL, which other proxies' clients can write between two tokens of this one.
+        A lookup begins at the last position that was known when the token was issued, and reads a limited amount of
+        WAL. Without these samples, the clients of other proxies could write more than that between two tokens of this
+        one.
         """
         async for _ in schedule.every(ProxyTimeouts.token_lsn_interval_ms / 1000):
             target = self.routing.get_primary()

@@ -91,6 +91,9 @@ class CommitVerifier:
 
         ``flags`` are the session's (`sql.commit_settings`), ``sent_s`` is the monotonic time of the request, and
         ``is_read`` tells whether its text only reads; a view may still hide a write.
+
+        A response is verified only if the proxy has forwarded a cancel request, the session may suppress the warning
+        about an interrupted wait, or the response is slow. Without synchronous standbys, none is.
         """
         flags |= server.commit_flags
         is_cancelled = server.cancelled_s >= sent_s

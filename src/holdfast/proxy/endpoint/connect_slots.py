@@ -22,6 +22,7 @@ class ConnectSlots:
 
     @asynccontextmanager
     async def use(self, user: str) -> AsyncIterator[None]:
+        """Wait for a slot, and keep it for the duration of the block."""
         grant = asyncio.get_running_loop().create_future()
         if self._used_count < self.limit or user not in self._used:
             self._grant(grant, user)

@@ -41,7 +41,7 @@ class EffectChecker:
         self._graphs: dict[tuple[str, int, str], _SharedGraph] = {}
 
     def rate_known(self, server: ServerConnection, code: CodeSummary) -> Effect | None:
-        """Return the effect according to the objects that were recently read from that server, if they suffice."""
+        """Return the effect of ``code`` if the objects recently read from that server suffice, and otherwise None."""
         result = self._get_graph(server, 0).graph.rate(code)
         return result if isinstance(result, Effect) else None
 

@@ -107,7 +107,10 @@ class EndpointKind(StrEnum):
 
 @dataclass(slots=True)
 class Endpoint:
-    """State of one listening port.
+    """The state that the sessions of one listening port share, and the rules for using a server connection.
+
+    `acquire` supplies a connection. After each routing change, `get_drop_reason`, `must_hold`, `must_withhold` and
+    `has_better_target` tell whether an existing one may still be used.
 
     Waiting sessions connect in order of arrival, `CONCURRENT_CONNECTS_MAX` at a time.
     """
@@ -147,6 +150,7 @@ class Endpoint:
     login_verifier: LoginVerifier = field(init=False)
     role_versions: RoleVersions = field(init=False)
     held_count: int = 0
+    """The number of statements that are held because no server is available."""
     server_version: str = ""
     """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
@@ -214,7 +218,7 @@ class Endpoint:
         return WorkerGauge.HELD_WRITE if self.kind is EndpointKind.WRITE else WorkerGauge.HELD_READ
 
     def reserve_hold(self) -> bool:
-        """Return whether ``proxy.max_held_clients`` allows another one. The caller then increments `held_count`."""
+        """Return whether ``proxy.max_held_clients`` allows another hold. If so, the caller increments `held_count`."""
         limit = self.settings.proxy.max_held_clients
         return self.admission.group.try_increment(self.held_gauge, self.held_count, limit)
 
@@ -261,6 +265,7 @@ class Endpoint:
         return server.target.is_primary and self.is_lease_expired()
 
     def is_lease_expired(self) -> bool:
+        """Return whether the read lease has expired. On the read-only port, it never has."""
         return not self.route_cache.lease_deadline.is_valid()
 
     def is_usable(self, server: ServerConnection) -> bool:
@@ -350,7 +355,7 @@ class Endpoint:
         return healthy + ([primary] if primary is not None else []) + unhealthy
 
     def find_caught_up_targets(self, position: EpochLsn) -> list[ServerTarget]:
-        """Return the servers that are known to have a position, the best first."""
+        """Return the servers that are known to have the WAL up to ``position``, the best first."""
         return [target for target in self.list_targets() if self.replicas.has_replayed(target, position)]
 
     async def find_snapshot_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[ServerTarget]:
@@ -401,7 +406,10 @@ class Endpoint:
         return server
 
     async def resume(self, server: ServerConnection, requester: ServerRequester) -> ServerConnection | None:
-        """Update a parked connection with the session's state, or close it. Raises `ServerRefusedError`."""
+        """Bring a parked connection up to date with the session's state. Raises `ServerRefusedError`.
+
+        Return the connection, or close it and return None if it is no longer usable.
+        """
         try:
             with suppress(ServerUnavailableError):
                 if server.is_open and self.is_usable(server):
@@ -439,9 +447,12 @@ class Endpoint:
     ) -> ServerConnection:
         """Return a verified connection that has the session's state. The caller must attach to it before awaiting.
 
-        ``waiter`` is the session's existing entry in the pool's wait queue. Raises `HoldFailedError`,
-        `ServerRefusedError`, or, with ``once``, `ServerUnavailableError` instead of waiting. A login that needs a
-        dedicated connection is refused at the server's connection limit, as on a direct connection.
+        While no server is available, the request is held, for at most ``hold_timeout_ms``. ``waiter`` is the session's
+        existing entry in the pool's wait queue. A login (``is_login``) that needs a dedicated connection is refused at
+        the server's connection limit, as on a direct connection.
+
+        Raises `HoldFailedError` if the time has passed or too many clients are held, and `ServerRefusedError` for an
+        error that a retry cannot fix. With ``once``, it raises `ServerUnavailableError` instead of retrying.
         """
         hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
         hold = StatementHold(self, requester)
@@ -589,9 +600,10 @@ class Endpoint:
         return Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
 
     async def log_in_early(self, requester: ServerRequester, prepare: Preparation) -> None:
-        """Log in to each candidate until cancelled, for the next `acquire`. `discard_early_login` must follow.
+        """Log in to each standby that is being promoted, until cancelled. `discard_early_login` must follow.
 
-        A pool would not count the connection, and further logins would exceed the limit of concurrent ones.
+        ``prepare`` runs on the new connection, which the requester's next `acquire` uses. There is no early login for a
+        pooled session, because its pool would not count the connection, nor beyond the limit on concurrent logins.
         """
         if requester.pool is None and len(self._early_logins) < self._connect_slots.limit:
             self._early_logins[requester] = self._create_preconnect()
@@ -798,7 +810,10 @@ class Endpoint:
         return await log_in(self.reactor, target, parameters, self.users, timeout_ms)
 
     async def cancel(self, server: ServerConnection, approve: Callable[[], Awaitable[bool]] | None = None) -> bool:
-        """Send a CancelRequest, and wait for a slow server until it is replaced. Return whether it was received."""
+        """Call `send_cancel`, and return whether the server is known to have received the request.
+
+        The wait for a slow server is extended for as long as the cluster state allows the use of that server.
+        """
         timeout_ms = self.settings.timeouts.server_connect_timeout_ms
         return await send_cancel(server, timeout_ms, lambda: self.get_drop_reason(server) is None, approve)
 

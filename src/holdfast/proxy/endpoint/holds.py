@@ -1,4 +1,8 @@
-"""Counting and limiting of held statements, which wait in the proxy while no server is available."""
+"""Counting and limiting of held statements, which wait in the proxy while no server is available.
+
+A hold lasts until `Endpoint.acquire` has a connection, or fails with `HoldFailedError`. The holds that commands
+request, as for a migration, are a separate mechanism (`pool.active_holds`).
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,11 @@ class StatementHold:
         self._requester.on_hold_started()
 
     def begin_unless(self, concerns_login_only: bool) -> None:
-        """Like `begin`, but do not count a wait that concerns one login, because any hold counts as an outage."""
+        """Call `begin`, unless the cause of the wait ``concerns_login_only``. Raises `HoldFailedError`.
+
+        Every hold counts as an outage, which the failure of one user's login is not. The requester is notified in both
+        cases.
+        """
         if concerns_login_only:
             self._requester.on_hold_started()
         else:

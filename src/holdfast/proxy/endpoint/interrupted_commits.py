@@ -1,4 +1,7 @@
-"""Record of the commits that a primary may have executed, but that the proxy did not acknowledge."""
+"""Record of the commits that a primary may have executed, but that the proxy did not acknowledge.
+
+The proxy writes them to the event log, each with the response that its client received instead.
+"""
 
 from __future__ import annotations
 

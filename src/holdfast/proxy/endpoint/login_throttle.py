@@ -40,6 +40,7 @@ class LoginThrottle:
         self._is_scheduled = False
 
     def enqueue(self, future: asyncio.Future[None], rank_s: float) -> None:
+        """Resolve ``future`` in its turn. The lowest ``rank_s``, a monotonic time, goes first."""
         heapq.heappush(self._waiting, (rank_s, next(self._sequence), future))
         self._schedule()
         if len(self._waiting) >= STORM_WAITERS and self.is_enabled:

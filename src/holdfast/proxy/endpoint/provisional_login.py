@@ -45,7 +45,10 @@ class ProvisionalLogin:
     began_s: float = field(default_factory=time.monotonic)
 
     async def replace_cached(self, endpoint: Endpoint) -> None:
-        """Wait for a lookup on any server, unless there has been one. Also raises `HoldFailedError`."""
+        """Repeat the checks with a lookup on any server, if they have used cached credentials.
+
+        This waits for a server, and also raises `HoldFailedError`.
+        """
         if self.is_cached:
             await endpoint.auth_query.refresh_user(self.login.user, self.steps, uses_cache=False)
             self._compare(endpoint.users)

@@ -54,10 +54,11 @@ class RoleLookupClient:
         return next((server.api_url for server in self._routing.list_servers() if server.is_same(target)), "")
 
     def is_slow(self, url: str) -> bool:
+        """Return whether a request to this agent has timed out within the last `_SLOW_AGENT_DELAY_S`."""
         return self._slow_until_s.get(url, 0) > time.monotonic()
 
     async def fetch(self, name: str, token: str, timeout_ms: int, *, retry: bool, url: str | None = None) -> RoleLookup:
-        """Look a role up, with ``url`` only at that agent. See `ask`."""
+        """Look a role up by `ask`; with ``url``, only at that agent. Raises `RoleLookupError`."""
         request = AgentRequest(ROLE_PATH, {"name": name[: NAME_BYTES_MAX + 1]}, agent_url=url)
         return await self.ask(request, RoleLookup, token, timeout_ms, retry=retry)
 

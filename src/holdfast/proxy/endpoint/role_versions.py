@@ -1,6 +1,8 @@
 """The `RoleVersion` with which a new session joins the pools and the caches.
 
-An agent's lookup provides it. Otherwise, a transaction pool's idle connection reads it, or a login of its own does.
+A role can be altered, or dropped and created again under its name. Sessions therefore share connections and results
+only if they have the same version of the role. An agent's lookup provides that version. Otherwise, a transaction pool's
+idle connection reads it, or a login of its own does.
 """
 
 from __future__ import annotations

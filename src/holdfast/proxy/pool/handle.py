@@ -22,6 +22,7 @@ class PoolHandle:
         self._application_name = sys.intern(application_name)  # most sessions have the same name
 
     def get_replay_steps(self, state: SessionState, server: ServerConnection, status: int) -> list[ReplayStep]:
+        """Return the steps that give ``server`` the session's ``state`` and transaction ``status``."""
         return state.build_pooled_replay(status, server.backend_state, self._application_name)
 
     def try_acquire(self, state: SessionState, status: int) -> ServerConnection | None:

@@ -1,4 +1,9 @@
-"""A connection to a PostgreSQL server: login, role check, session state replay and forwarding."""
+"""A connection to a PostgreSQL server: login, role check, session state replay and forwarding.
+
+`log_in` opens a connection, `check_connection` verifies that the server has the role and the timeline that the cluster
+state gives it, and `ServerConnection.replay` restores a session's state. The session then attaches itself, and receives
+the server's data unparsed.
+"""
 
 from __future__ import annotations
 

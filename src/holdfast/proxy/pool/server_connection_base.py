@@ -40,8 +40,9 @@ class ServerConnectionBase(ListNode):
         """The secret part of its commit tokens. A client may learn its own, and every role can write any token."""
         self.status = m.IDLE
         self.on_hold = False
-        """True if new statements must wait for a switchover."""
+        """True if new transactions must wait, as `Endpoint.must_hold` last decided."""
         self.opened_s = 0.0
+        """Monotonic time from which its lifetime counts. It is set to minus infinity to end that lifetime."""
         self.pending_cancels = 0
         """Cancel requests in flight. They must not reach the next session that uses the connection."""
         self.has_unconfirmed_cancel = False

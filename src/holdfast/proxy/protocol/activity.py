@@ -29,7 +29,11 @@ _TEXTS_BYTES_MAX = 16384
 
 
 class CatalogCheckSchedule:
-    """The catalog check state of one database, which is consulted after every transaction."""
+    """The catalog check state of one database, which is consulted after every transaction.
+
+    A *check* reads the definitions of the objects that a statement can reach, to find those that may change session
+    state (`Hazards`). In this module, a *shape* is the hash that `headers.hash_shape` gives to a statement's text.
+    """
 
     def __init__(self, interval_s: float) -> None:
         self.hazards: Hazards = NO_HAZARDS
@@ -95,7 +99,11 @@ class CatalogCheckSchedule:
 
 
 class UnverifiedStatements:
-    """The statements that a session has sent since its state was last known."""
+    """The statements that a session has sent since its state was last known.
+
+    After the transaction, they are compared with the database's `Hazards` to decide whether the server must be asked
+    for the session's state (`session.state_check`).
+    """
 
     __slots__ = ("_bytes", "_schedule", "is_infrequent", "needs_review", "skipped", "texts", "usage")
 
@@ -115,6 +123,7 @@ class UnverifiedStatements:
         """The end of the transaction must be handled on the general path."""
 
     def add(self, sql: bytes) -> None:
+        """Record a statement, and count it in the schedule. Beyond a size limit, earlier texts are summarized."""
         if self._bytes > _TEXTS_BYTES_MAX:
             self.usage = self.summarize()
             self.texts = []

@@ -1,8 +1,11 @@
 """Messages that write a commit token to the WAL, so that an in-doubt commit can be resolved later.
 
-The token is a transactional logical message, which precedes the COMMIT of a block. A block that is known to
-have written gets it from a FunctionCall, which needs no parsing or planning. Otherwise a hidden statement emits it on
-the condition that the transaction has an XID, so that a read-only commit does not wait for the standbys.
+A commit is *in doubt* if the connection was lost before its response. The token is a transactional logical message
+(``pg_logical_emit_message``), so the next primary's WAL shows whether its transaction has committed.
+
+In a transaction block, the token precedes the COMMIT. A block that is known to have written gets it from a
+FunctionCall, which needs no parsing or planning. Otherwise a hidden statement emits it on the condition that the
+transaction has an XID, so that a read-only commit does not wait for the standbys.
 
 Outside a block, that statement and a Flush precede the Sync that commits, so the result leaves the server before the
 commit record does. A simple query commits by itself, and is therefore converted to the extended protocol.
@@ -83,6 +86,7 @@ class Writes(IntEnum):
     """The evidence that a transaction block has written data. That of a block is the maximum over its statements."""
 
     UNKNOWN = 0
+    """The value of a statement that shows no write. A block keeps it only if its BEGIN has not been seen."""
     NONE = 1
     """BEGIN, followed by statements that show no sign of a write. The commit gets no token."""
     POSSIBLE = 2
@@ -95,14 +99,16 @@ class TokenForm(IntEnum):
 
     NONE = 0
     CONDITIONAL = 1
+    """The token is written only if the transaction has an XID by then."""
     FORCED = 2
     """The write may notify, which assigns an XID only during the commit."""
 
 
 def choose_token_form(text: bytes, is_query: bool, hazards: Hazards) -> TokenForm:
-    """Return the token for a statement outside a block: none unless it is one write whose result cannot change.
+    """Return the form of the token for a statement outside a block. ``is_query`` tells whether it is a simple query.
 
-    ``is_query`` tells whether it is a simple query. Most texts need no analysis, because their constants vary.
+    Only a single write gets a token, and only if the added messages cannot change its result. Most texts are judged
+    without the parser, whose cache would not help because their constants vary.
     """
     if len(text) > TEXT_BYTES_MAX:
         return TokenForm.NONE
@@ -124,6 +130,7 @@ def choose_token_form(text: bytes, is_query: bool, hazards: Hazards) -> TokenFor
 
 
 def classify_statement(text: bytes) -> StatementKind:
+    """Return the kind of a text. It is OTHER if the text has several statements or exceeds `TEXT_BYTES_MAX`."""
     if len(text) > TEXT_BYTES_MAX or not text:
         return StatementKind.OTHER
     return _classify_cached(strip_tags(text) if _SLASH in text else text)
@@ -245,6 +252,7 @@ def encode_value(value: bytes) -> bytes:
 
 
 def build_hidden_sync() -> tuple[bytes, PendingResponse]:
+    """Build a Sync whose ReadyForQuery the client does not receive."""
     return m.SYNC_MESSAGE, _hidden(ResponseState.SYNC)
 
 

@@ -37,6 +37,7 @@ class BatchResponse:
     """The messages that the proxy must still send to complete one client batch."""
 
     needs_error: bool
+    """False if the client has already received an error for the batch."""
     status: int | None
     """Transaction status for ReadyForQuery, or None if the client has not sent Sync yet."""
 
@@ -46,6 +47,7 @@ class ConnectionLoss:
     """The effect of a lost server connection on the client's session."""
 
     is_outcome_unknown: bool
+    """True if the work may have committed. Otherwise it certainly has not."""
     responses: tuple[BatchResponse, ...]
     status: int
     """The session's transaction status afterwards: idle, or a failed transaction."""
@@ -60,7 +62,10 @@ class ConnectionLoss:
 
 
 def is_session_error(report: m.ErrorReport) -> bool:
-    """Return whether a fatal error is meant for this session, such as a timeout, and is no failure of the server."""
+    """Return whether a fatal error is meant for this session, such as a timeout, and is no failure of the server.
+
+    Any other fatal error is treated like the loss of the connection.
+    """
     return report.severity == "FATAL" and not report.sqlstate.startswith(_SERVER_FAILURE_SQLSTATES)
 
 
@@ -168,9 +173,10 @@ class _StatusTracker:
 
 
 def classify_connection_loss(queue: ResponseQueue, *, commit_unconfirmed: bool = False) -> ConnectionLoss:
-    """Determine the outcome of the pending statements.
+    """Determine whether the work in ``queue`` may have committed, and which responses its client still awaits.
 
-    `commit_unconfirmed` means that the server reported an interrupted wait for synchronous replication.
+    ``commit_unconfirmed`` means that the server has committed, but its standbys are not known to have that commit. The
+    outcome is then unknown, whatever the statements are.
     """
     tracker = _StatusTracker(queue)
     is_contradicted = _is_contradicted(queue)

@@ -157,7 +157,7 @@ class CodeSummary:
 
 
 def summarize_texts(texts: Iterable[bytes]) -> CodeSummary:
-    """Return what a client's statements show without the catalog."""
+    """Return the effect that a client's statements have by their text alone, and the keys of the objects they name."""
     summary = CodeSummary()
     for text in texts:
         summary.add_text(text)
@@ -192,6 +192,7 @@ def build_objects_query(keys: set[bytes]) -> bytes:
 
 
 def summarize_routine(source: bytes) -> CodeSummary:
+    """Do the work of `summarize_texts` for the source of a function or procedure."""
     summary = CodeSummary()
     summary.add_text(source, is_routine=True)
     return summary
@@ -244,7 +245,10 @@ class EffectGraph:
         self._objects.update(objects)
 
     def rate(self, code: CodeSummary) -> Effect | set[bytes]:
-        """Return the highest effect that ``code`` can reach, or the keys that must be added first."""
+        """Return the highest effect that ``code`` can reach, or the keys of the objects that are still missing.
+
+        In the second case, the caller reads those objects (`build_objects_query`), calls `add`, and asks again.
+        """
         result = self._follow(code, is_writing=False) if code.effect is Effect.READS else code.effect
         may_write = isinstance(result, Effect) and Effect.READS < result < Effect.UNKNOWN
         return self._follow(code, is_writing=True) if may_write else result

@@ -184,7 +184,11 @@ _SYNC_STATES = bytes((_STATES[m.SYNC] >> 8,))
 
 
 class FastBatch:
-    """A session's batch on the fast path, and the progress of its response."""
+    """A session's batch on the fast path, and the progress of its response.
+
+    One object serves all batches of a session in turn. `try_begin` starts one, `process_response` is called until
+    `is_done` is set, and `reset` ends it.
+    """
 
     __slots__ = (
         "_bound_name",
@@ -246,11 +250,11 @@ class FastBatch:
         self._forwarded = _NO_MESSAGES
         self._partial_message = b""
         self.tag = b""
-        """The last command tag; only `SELECT` for one that begins so, or for a suspended portal."""
+        """The last command tag with its zero byte. It is just ``SELECT`` for a query or a suspended portal."""
         self.token: tuple[bytes, int, int] | None = None
         """The `IssuedToken` that was sent with the batch."""
         self.token_row = b""
-        """As in `ResponseTracker`."""
+        """The body of the message in which the server returned the LSN of that token."""
         self._withholds_result = False
 
     def try_begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
@@ -348,10 +352,12 @@ class FastBatch:
         return self.get_text()
 
     def get_text(self) -> bytes:
+        """Return the SQL of the batch. Compiled code calls this instead of the property `text`."""
         return self.data[_HEADER_BYTES:-1] if self.is_simple else self.sql
 
     @property
     def is_response_unsent(self) -> bool:
+        """True if no part of the response has been forwarded to the client."""
         return self._request_index == 0 and not self._forwarded
 
     def may_commit(self) -> bool:
@@ -359,7 +365,7 @@ class FastBatch:
         return self._begins_with(_COMMIT_INITIALS)
 
     def may_write(self) -> bool:
-        """Return False for most batches that execute no INSERT, UPDATE, DELETE or MERGE, likewise."""
+        """Return False for most batches that execute no INSERT, UPDATE, DELETE or MERGE, by their first letter."""
         return self._begins_with(_WRITE_INITIALS) and self._executes()
 
     def _begins_with(self, initials: bytes) -> bool:
@@ -398,7 +404,7 @@ class FastBatch:
         return data[:position] + template.fill(value) + data[position:]
 
     def add_autocommit_token(self, data: bytes, content: bytes, is_forced: bool) -> bytes:
-        """Do the work of `add_token` for a write outside a block."""
+        """Return ``data`` with the commit token of a write outside a block. The result then waits for the commit."""
         if self.is_simple:
             data = _CONVERTED_QUERY.fill(self.get_text())
             states = _CONVERTED_QUERY.states

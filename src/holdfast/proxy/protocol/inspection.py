@@ -111,7 +111,11 @@ def _build_state_query(names: Sequence[bytes]) -> bytes:
 
 
 def fetch_state(settings: Iterable[str]) -> RowSteps:
-    """Return the rows for `SessionState.reconcile`, including the parameters named, or the error."""
+    """Read the session's state, and return the rows for `SessionState.reconcile` or the server's error.
+
+    Each row has a kind, a name and a value. ``settings`` names further parameters to read, because PostgreSQL does not
+    list custom ones.
+    """
     names = [name.encode() for name in sorted(set(settings)) if _PARAMETER_NAME.fullmatch(name)]
     result = yield from fetch_rows(_build_state_query(names))
     if isinstance(result, m.ErrorReport):
@@ -141,7 +145,11 @@ def fetch_state(settings: Iterable[str]) -> RowSteps:
 
 
 class Inspection:
-    """Driver that runs `InspectionSteps` on a server connection with no pending responses."""
+    """Driver that runs `InspectionSteps` on a server connection with no pending responses.
+
+    The first request is passed to ``write`` at once. The caller then passes the server's data to `feed` until `is_done`
+    or `fatal` is set.
+    """
 
     def __init__(self, steps: InspectionSteps, write: Callable[[bytes], None]) -> None:
         self.is_done = False

@@ -34,6 +34,7 @@ class Prerequisites(NamedTuple):
     snapshot: bytes
     """The identifier of the snapshot that it imports; empty if there is none."""
     may_read: bool
+    """False if the request certainly reads no data, as with SET or COMMIT, and so need not wait for a position."""
 
 
 def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, entire_batch: bool) -> Prerequisites:
@@ -78,9 +79,10 @@ def list_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> It
 
 
 def list_upcoming(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, one_batch: bool = False) -> list[bytes]:
-    """Return the texts of `list_executed`, and those that will follow before the client waits for ReadyForQuery.
+    """Return the texts that the client has sent for execution, beginning with the batch at ``start``.
 
-    Unless ``one_batch`` is set, they include the batch after a lone BEGIN.
+    These are the texts of `list_executed`, and those of the Parse messages if the end of the batch has not arrived.
+    Unless ``one_batch`` is set, a batch that ends with a lone BEGIN is followed by the texts of the next one.
     """
     executed = list(list_executed(buffer, start, texts))
     messages = list(_split_batch(buffer, start))
@@ -92,6 +94,7 @@ def list_upcoming(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, on
 
 
 def is_lone_begin(sql: bytes) -> bool:
+    """Return whether a text consists of one BEGIN or START TRANSACTION."""
     lowered = sql.lower()
     if b"begin" not in lowered and b"start" not in lowered:
         return False
@@ -99,6 +102,7 @@ def is_lone_begin(sql: bytes) -> bool:
 
 
 def read_first_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bytes:
+    """Return the first text of `list_executed`, or an empty one."""
     return next(list_executed(buffer, start, texts), b"")
 
 

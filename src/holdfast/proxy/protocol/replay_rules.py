@@ -1,4 +1,8 @@
-"""Analysis of a recorded transaction: whether it may be replayed, and in which steps (docs/client/replay.md)."""
+"""Analysis of a recorded transaction: whether it may be replayed, and in which steps (docs/client/replay.md).
+
+To *replay* a transaction is to send its requests to the new primary, and to compare the responses with those that the
+client has received. `session.transaction_replay` carries out the plan that `plan_replay` makes.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +101,9 @@ class ReplayPlan:
     unanswered: bytes
     """The requests that follow, up to and including the first message that can end the transaction."""
     remainder: bytes
+    """The requests that the client had pipelined after those."""
     code: CodeSummary
-    """All statements that the lost server has received."""
+    """The summary of all statements that the lost server has received, for the check against the catalog."""
     has_partial_batch: bool
     """True if the client has received part of the response to the last exchange's batch."""
     notices: Sequence[bytes]
@@ -173,7 +178,7 @@ def _list_notices(answers: Iterable[Sequence[bytes]]) -> list[bytes]:
 
 
 def summarize_batch(batch: bytes, prepared: Mapping[bytes, bytes]) -> CodeSummary:
-    """Apply `summarize_messages` to consecutive messages."""
+    """Call `summarize_messages` for the messages that ``batch`` contains."""
     if all(kind in _PREPARING_MESSAGES for kind, _, _ in iter_messages(batch)):
         return summarize_texts([b"select"])  # parsing runs only unnamed code, such as the check of a domain
     return summarize_messages((batch[start:end] for _, start, end in iter_messages(batch)), prepared)

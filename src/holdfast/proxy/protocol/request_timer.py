@@ -88,7 +88,10 @@ class RequestObserver:
 
 
 class RequestTimer:
-    """The timer of one session. ``session`` is opaque here, and used by the observer."""
+    """The timer of one session, which divides the time of each request into held, queued and executing.
+
+    ``session`` is not used here. It is kept for the observer.
+    """
 
     __slots__ = (
         "_failure",

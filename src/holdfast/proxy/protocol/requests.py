@@ -15,6 +15,7 @@ _STATEMENT: Final = ord("S")
 _PARSE: Final = bytes((m.PARSE,))
 
 Portals = dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]]
+"""The SQL of each portal, or None if it is unknown, and its bound values, by the portal's name."""
 
 
 class RequestTracker:
@@ -33,7 +34,10 @@ class RequestTracker:
         """True if `texts` may reflect a Parse or Close that the server has skipped after an error."""
 
     def track(self, kind: int, buffer: bytes, start: int, end: int) -> PendingResponse | None:
-        """Record a client message, and return its expected response if that needs more than the message type."""
+        """Record the client message at ``buffer[start:end]``. Raises `ProtocolViolationError` if it is malformed.
+
+        Return the entry for `ResponseQueue.on_sent`, or None if the queue can derive it from the message type.
+        """
         body = start + 5
         if kind == m.QUERY:
             query = buffer[body : end - 1]
@@ -78,7 +82,7 @@ class RequestTracker:
         return response
 
     def get_sql(self, kind: int, buffer: bytes, start: int, end: int) -> bytes | None:
-        """Return the SQL that the message at `start` refers to, if any."""
+        """Return the SQL that a message contains, binds or executes, or None. Raises `ProtocolViolationError`."""
         body = start + 5
         if kind == m.QUERY:
             return buffer[body : end - 1]

@@ -2,6 +2,8 @@
 
 Every `Fact` is a positive statement, and a rule can only require facts. Whatever is not known therefore leads to
 `Action.REPORT`. Some actions establish further facts, after which the table is consulted again.
+
+`session.work_facts` and `session.interruption` collect the facts. The first matching row of `RULES` applies.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ class Fact(Flag):
     RESTORABLE = auto()
     """All of the session's state can be restored on another connection."""
     BETWEEN_STATEMENTS = auto()
+    """No response is pending, and no batch is open."""
     OUTSIDE_BLOCK = auto()
+    """The batch is not part of a transaction block."""
     ONLY_BEGUN = auto()
     """Before the current batch, the transaction has run nothing but BEGIN, SET, RESET and SHOW."""
     ENDS_NEXT = auto()
@@ -56,16 +60,20 @@ class Fact(Flag):
     MAY_RESOLVE = auto()
     """An in-doubt commit has a token that has not been looked up yet."""
     NOT_COMMITTED = auto()
+    """The work has certainly not committed, or has only read."""
     RECORDED = auto()
     """The policy enables replay, and the whole transaction is recorded and eligible (`replay_rules`)."""
     SYNCHRONOUS = auto()
     """No acknowledged commit that the transaction has seen can be missing on the next primary."""
     MAY_AWAIT = auto()
-    """The next primary is not known yet."""
+    """The session has not waited for the next primary yet."""
     NEW_PRIMARY = auto()
     """Another epoch has begun, or the proxy has closed an idle transaction, so the first attempt can never commit."""
     CONTAINED = auto()
-    """The catalog shows, or the operator declares, that the work does nothing that its repetition rules out."""
+    """The work has no effect that forbids its repetition, such as one outside the database.
+
+    Either the catalog shows this (`effects`), or the operator has declared it in the policy.
+    """
     COMMITS_READS = auto()
     """Only the COMMIT of a block without a sign of a write is pending. The catalog may show that it commits nothing."""
 
@@ -80,9 +88,13 @@ class Action(Enum):
     REPLAY = auto()
     """Repeat the whole transaction, and compare its results with those that the client has received."""
     CANCEL = auto()
+    """Cancel the running statement. Success establishes `Fact.CANCELED`."""
     PROBE_SERVER = auto()
+    """Try a login to the lost server. Failure establishes `Fact.ACCIDENTAL`."""
     RESOLVE_COMMIT = auto()
+    """Look the commit token up in the primary's WAL. A rollback establishes `Fact.NOT_COMMITTED`."""
     AWAIT_PRIMARY = auto()
+    """Wait for the next primary, which can establish `Fact.NEW_PRIMARY` and the `REPEATABLE` facts."""
     REPORT = auto()
     """Send nothing again. The client receives the server's response, or learns what is known of the outcome."""
 

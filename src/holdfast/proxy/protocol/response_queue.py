@@ -2,6 +2,8 @@
 
 Every client message that expects a response is queued. Each server message is looked up in `TRANSITIONS` under the
 state of the oldest entry; an unlisted combination raises `ProtocolViolationError`.
+
+The transitions follow the PostgreSQL manual, "Frontend/Backend Protocol", section "Message Flow".
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ class CommitToken:
     after_lsn: Lsn
     """A WAL position of the epoch's primary that precedes the token."""
     pid: int
+    """The process ID of the backend that received the token."""
 
 
 class ResponseState(IntEnum):
@@ -212,8 +215,10 @@ class PendingResponse:
         self.sql = sql
         self.name = name
         self.body = body
+        """The whole message of a Parse. For a Describe, ``S`` if it names a statement and ``P`` for a portal."""
         self.values = values
         self.completed_count = 0
+        """The number of statements of `sql` that have completed."""
         self.is_hidden = is_hidden
         self.created_name = created_name
         self.dropped_name = dropped_name
@@ -233,6 +238,7 @@ class PendingResponse:
 
     @property
     def is_simple(self) -> bool:
+        """True if the request is a simple Query."""
         return self.state in _SIMPLE
 
 
@@ -291,11 +297,12 @@ class ResponseQueue:
 
     @property
     def is_settled(self) -> bool:
-        """True if, in addition, no earlier statement can still take effect."""
+        """True if `is_between_statements`, and no ReadyForQuery is outstanding for an earlier statement or Sync."""
         return self.is_between_statements and not (self.has_executed or self.batch_failed or self._ignored_syncs)
 
     @property
     def is_idle(self) -> bool:
+        """True if `is_between_statements`, and no transaction block is open."""
         return self.status == m.IDLE and self.is_between_statements
 
     @property
@@ -309,6 +316,7 @@ class ResponseQueue:
 
     @property
     def head(self) -> PendingResponse | None:
+        """The response that the server sends next, or None if none is pending."""
         return self._queue[0] if self._queue else None
 
     @property
@@ -342,7 +350,10 @@ class ResponseQueue:
         return list(islice(reversed(self._queue), count))[::-1]
 
     def withhold_result(self, sync: PendingResponse, writes: int) -> None:
-        """Make the response to the open batch wait for its commit by ``sync``. ``writes`` is what is known of it."""
+        """Keep the result of the open batch from the client until the Sync has committed it.
+
+        ``sync`` is the response to that Sync, and ``writes`` the `commit_tracking.Writes` of the batch.
+        """
         self.withholds_result = True
         self.writes = max(self.writes, writes)
         if self._queue:  # a client may take the last completion for the commit
@@ -365,7 +376,10 @@ class ResponseQueue:
             raise ProtocolViolationError(f"unexpected message type {format_message_type(kind)} during COPY")
 
     def on_received(self, kind: int) -> ResponseStep:
-        """Advance the queue by one server message. Raises `ProtocolViolationError` if it is unexpected."""
+        """Advance the queue by one server message. Raises `ProtocolViolationError` if it is unexpected.
+
+        After `ResponseStep.READY`, the caller must pass the transaction status to `on_ready`.
+        """
         if kind in ASYNC_MESSAGES:
             return ResponseStep.ASYNC
         if not self._queue:

@@ -45,7 +45,11 @@ _SYNC_REP_WAIT_ROUTINE: Final = "SyncRepWaitForLSN"
 
 
 class ResponseTracker:
-    """The server-to-client half of a session."""
+    """The server-to-client half of a session.
+
+    `feed` advances the `queue`, applies completed statements to the session's state, and removes the responses to
+    hidden messages. After each call, the session must look at `abandon_reason`, `completed_count` and `became_idle`.
+    """
 
     __slots__ = (
         "_backend",
@@ -296,7 +300,10 @@ class ResponseTracker:
     def release_result(
         self, result: bytes, pending: Sequence[PendingResponse]
     ) -> tuple[bytes, tuple[PendingResponse, ...]]:
-        """Track the `peek_result` of a lost connection. Return the output, and what remains of ``pending``."""
+        """Process the `peek_result` of a lost connection, whose write has turned out to have committed.
+
+        Return the output for the client, and those of the ``pending`` responses that it leaves unanswered.
+        """
         status = self.queue.status
         self.queue = ResponseQueue(m.IDLE, pending)
         output = self.feed(result)
@@ -338,7 +345,10 @@ class ResponseTracker:
         self.has_written = False
 
     def abandon_injected(self, was_in_batch: bool) -> None:
-        """Disregard the proxy's own last messages. ``was_in_batch`` tells whether a batch was open before them."""
+        """Forget the hidden messages that were sent last, so that a lost server does not seem to have had work.
+
+        ``was_in_batch`` tells whether the client had a batch open before them.
+        """
         queue = self.queue
         if queue.is_skipping:
             return

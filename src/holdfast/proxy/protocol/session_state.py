@@ -1,4 +1,9 @@
-"""Tracking of session state, and its replay on another server connection."""
+"""Tracking of session state, and its replay on another server connection.
+
+The state is inferred from the statements that the server reports as complete, and follows their transactions and
+savepoints. Where the text does not suffice, `SessionState.reconcile` takes it from the server. To *replay* the state is
+to send the SET and Parse messages that restore it. The replay of a transaction (`replay_rules`) is another matter.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +121,13 @@ class _SyntaxChange:
 
 
 class SessionState(SessionStateBase):
-    """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed."""
+    """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed.
+
+    A prepared statement is *stale* if the current server connection does not have it with the shape that the client
+    knows. It is prepared again before its next use, which fails if the shape differs. An *outdated* statement is one
+    that is stale because a migration has announced a change. It may take a new shape if the client can cope
+    (`rate_shape_change`).
+    """
 
     __slots__ = (
         "_cursors",
@@ -137,7 +148,8 @@ class SessionState(SessionStateBase):
         self.proxy_settings = _NO_SETTINGS
         """Like `settings`, for the `holdfast.*` parameters. These are not replayed."""
         self.substituted: frozenset[bytes] = EMPTY_SET
-        """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
+        """Statements that the proxy has replaced by a Parse on this server, which no longer lists them as from PREPARE.
+        """
         self.channels: tuple[bytes, ...] = ()
         """The channels of LISTEN as the server reported them, in the database encoding; empty after a change."""
         self.ddl_count = 0
@@ -188,6 +200,7 @@ class SessionState(SessionStateBase):
         return names
 
     def take_has_run_ddl(self) -> bool:
+        """Return and reset `has_run_ddl`, and count it in `ddl_count`."""
         has_run_ddl = self.has_run_ddl
         self.ddl_count += has_run_ddl
         self.has_run_ddl = False
@@ -227,7 +240,10 @@ class SessionState(SessionStateBase):
         self.pins -= {reason}
 
     def adopt_date_style(self, reported: str) -> None:
-        """Replace the session's command, which keeps the part of the value that it omits, by the ``reported`` value."""
+        """Record the DateStyle that the server has ``reported``, and remove the pin that a change of it has caused.
+
+        The session's own SET cannot be replayed, because it may name only a part of the value, and keep the rest.
+        """
         self.unpin(PinReason.DATE_STYLE)
         if "datestyle" in self.settings:
             self.settings["datestyle"] = _build_set(b"datestyle", reported.encode())
@@ -422,6 +438,7 @@ class SessionState(SessionStateBase):
             self.proxy_settings = {**self.proxy_settings, WAIT_FOR: f"SET {WAIT_FOR} = '{reported[0]}:{reported[1]}'"}
 
     def on_connection_lost(self) -> None:
+        """Discard the changes of the open transaction, as its rollback does."""
         self._uncommitted.clear()
         self._transaction_key = b""
 

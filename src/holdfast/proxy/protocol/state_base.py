@@ -14,7 +14,10 @@ EMPTY_SET: Final[frozenset[Any]] = frozenset()
 
 
 class BackendState:
-    """The current session state of a server connection, regardless of which client created it."""
+    """The current session state of a server connection, regardless of which client created it.
+
+    A pool compares it with a `SessionState` to find what must be sent before that session can use the connection.
+    """
 
     def __init__(self, application_name: str | None = "") -> None:
         self.application_name = application_name
@@ -24,7 +27,7 @@ class BackendState:
         """The number of arguments of pg_logical_emit_message; 0 if the connection cannot write commit tokens."""
         self.settings: dict[str, str] = {}
         self.prepared: dict[bytes, bytes] = {}
-        """Shape (see `shapes`) by shared name, for the statements known to exist. In LRU order once there are many."""
+        """Shape by shared name (`shared_statements`), for the statements known to exist. In LRU order if many."""
         self.has_own_sequences = False
         """True if the sequence values were discarded since the connection last returned to its pool."""
         self.unchecked_s = 0.0
@@ -33,7 +36,7 @@ class BackendState:
         """True if the backend has reported that the postmaster ends it. It then did not crash itself."""
 
     def record_notices(self, data: bytes) -> None:
-        """Look for the last warning of a backend by its routine, which a user cannot choose."""
+        """Set `has_quit` if a notice comes from quickdie() in postgres.c. A user cannot choose a notice's routine."""
         if b"\0Rquickdie\0" in data:
             self.has_quit = True
 
@@ -68,12 +71,14 @@ class SessionStateBase:
 
     def __init__(self) -> None:
         self.settings: dict[str, str] = {}
+        """The SQL that restores each changed parameter, by the parameter's name, in the order of execution."""
         self.prepared: dict[bytes, bytes] = {}
         """The message that creates each prepared statement (Parse, or Query with PREPARE), by name."""
         self.pins: frozenset[PinReason] = EMPTY_SET
         self.prepared_by_sql: frozenset[bytes] = EMPTY_SET
+        """The names in `prepared` that PREPARE has created."""
         self.shapes: dict[bytes, bytes] = {}
-        """The shape of each statement when the client prepared it (see `shapes`), by name."""
+        """The shape of each statement when the client prepared it (`statement_descriptions`), by name."""
         self.stale: frozenset[bytes] = EMPTY_SET
         """Statements that could not be replayed with their shape; the server has a placeholder for each."""
         self.previous_prepared: dict[bytes, tuple[bytes | None, bytes | None]] | None = None

@@ -281,7 +281,12 @@ _rate_cached = lru_cache(maxsize=1024)(_rate_statement)
 
 
 class Hazards:
-    """The objects of one database that may change session state, directly or through other objects."""
+    """The objects of one database that may change session state, directly or through other objects.
+
+    ``risks`` has the rating of each such object by its key. The optional attributes are further sets of objects, each
+    with another property that matters to the proxy. They reuse this class for its search, and so `StateChangeRisk` as a
+    number.
+    """
 
     def __init__(
         self,

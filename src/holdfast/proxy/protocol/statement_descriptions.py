@@ -83,6 +83,7 @@ class ShapeChange(Enum):
     HARMLESS = auto()
     """The client keeps the old description, which is adequate for this execution."""
     UNSAFE = auto()
+    """The client could misread the result, so the statement must fail."""
 
 
 def rate_shape_change(old: bytes, new: bytes, message: bytes, buffer: bytes, end: int) -> ShapeChange:

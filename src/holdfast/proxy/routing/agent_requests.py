@@ -37,7 +37,7 @@ class AgentResponse(NamedTuple):
 
 
 class AgentRequests:
-    """The connections and the credentials. A request has no timeout: its caller stops waiting."""
+    """The proxy's HTTP client for all agents. It sets no timeout, so every caller must limit its own wait."""
 
     def __init__(self) -> None:
         self.token = AgentToken()
@@ -54,9 +54,10 @@ class AgentRequests:
         return self._sessions[self.tls]
 
     async def fetch(self, api_url: str, path: str, body: bytes | None = None, *, rates_token: bool = False) -> bytes:
-        """Return the body of a successful response. Raises `REQUEST_ERRORS`.
+        """Call `request`, and return the body if the status is 200. Raises `REQUEST_ERRORS`, also for another status.
 
-        With ``rates_token``, the status decides whether the token counts as rejected. Agents can disagree about that.
+        With ``rates_token``, the status is passed to `AgentToken.record_response`. That is optional because one agent
+        may accept a token that another rejects.
         """
         response = await self.request(api_url, path, body)
         if rates_token:

@@ -25,7 +25,7 @@ class HealthReporter:
         self._last_reported: tuple[str, int, ProxyContactResult] | None = None
 
     def report_outcome(self, target: ServerTarget, outcome: ProxyContactResult) -> None:
-        """Publish the result of a contact with the primary, without blocking."""
+        """Publish the result of a contact with this region's primary, without blocking. Other targets are ignored."""
         if target.is_remote:  # the agents of this region do not judge the other one's primary
             return
         if not target.is_primary or (target.node, target.epoch, outcome) == self._last_reported:

@@ -83,6 +83,9 @@ class ReadLease:
         """Create the lease. ``name`` is unique to the process; ``apply_change`` must take effect before it returns.
 
         ``host`` is the proxy's address, in the form in which a node on the same host publishes its own.
+
+        ``apply_change`` receives the cluster state that a renewal has read. ``on_valid`` is called when an expired
+        lease becomes valid. ``clock`` replaces the monotonic clock, and returns seconds.
         """
         self.deadline = LeaseDeadline(-math.inf, clock)
         """Time until which no newer primary can be serving. Call `discard_unconfirmed` before a new client uses it."""
@@ -120,7 +123,10 @@ class ReadLease:
         return round(-1000 * remaining_s)
 
     async def confirm(self) -> None:
-        """End a deferral for a new client, who would otherwise wait for the next renewal."""
+        """Perform the read that was deferred while there were no clients. Call this before a client logs in.
+
+        If the DCS does not answer in time, the deadline is shortened to its confirmed part, and no error is raised.
+        """
         if self._confirmed_until_s < self.deadline.expires_s:
             with contextlib.suppress(DcsUnavailableError, TimeoutError):
                 async with Wait.fixed(2 * self._timeouts.dcs_hedge_delay_ms / 1000), self._renewal_lock:
@@ -130,7 +136,7 @@ class ReadLease:
             self.discard_unconfirmed()
 
     def discard_unconfirmed(self) -> None:
-        """Shorten the deadline to what is proven. It stays proven for as long as ``has_clients`` returns True."""
+        """Shorten the deadline to the part that a read has confirmed. No read is deferred while there are clients."""
         self.deadline.expires_s = min(self.deadline.expires_s, self._confirmed_until_s)
 
     async def run(self) -> None:

@@ -16,7 +16,7 @@ class Versioned:
 
 
 class LeaseDeadline:
-    """The expiry time of a lease."""
+    """The expiry of a lease, in seconds on ``clock`` or else on the monotonic clock. By default it never expires."""
 
     def __init__(self, until_s: float = math.inf, clock: Callable[[], float] | None = None) -> None:
         self.expires_s = until_s

@@ -73,6 +73,8 @@ class Routing(Versioned):
 
     In a standby region the primary is that of the other region. Epochs are unique, but a promoted region can have a
     lower one than the region that it has deposed, so `epoch` can decrease.
+
+    Every relevant change increments `version` and ends `wait_changed`. The methods perform no I/O.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -153,6 +155,7 @@ class Routing(Versioned):
         return [Finding("policy_unreadable", Severity.ERROR, "the proxy cannot read the policy", detail, hint)]
 
     def notify_changed(self) -> None:
+        """Invalidate the results that are cached by `version`, and wake the tasks in `wait_changed`."""
         self.version += 1
         self._changed.set()
         self._changed = asyncio.Event()
@@ -291,6 +294,10 @@ class Routing(Versioned):
         return epoch > state.epoch and epoch % REGION_COUNT != state.region.index
 
     def get_primary(self) -> ServerTarget | None:
+        """Return the leader of `primary_state`, or None if there is none or its address is unknown.
+
+        The server need not be reachable, and its results may be returned only while the read lease is valid.
+        """
         state = self.primary_state
         return self._build_primary_target(state, state.leader) if state is not None else None
 
@@ -354,6 +361,7 @@ class Routing(Versioned):
         return {(record.postgres_host, record.postgres_port): record.api_url for record in self._records.values()}
 
     def list_agent_urls(self) -> list[str]:
+        """Return the URLs of the agents of `list_servers`, in that order."""
         return [target.api_url for target in self.list_servers()]
 
     def list_servers(self) -> list[ServerTarget]:
@@ -364,6 +372,7 @@ class Routing(Versioned):
         return targets
 
     def is_switchover_pending(self) -> bool:
+        """Return whether the cluster state names a switchover target, for which new statements must wait."""
         state = self.primary_state
         return state is not None and state.switchover_target is not None
 
@@ -372,6 +381,7 @@ class Routing(Versioned):
         return self.cluster_state is not None and self.cluster_state.upgrade is not None
 
     def is_primary_or_candidate(self, node: str) -> bool:
+        """Return whether ``node`` is this region's leader or, during a promotion, the standby being promoted."""
         cluster_state = self.cluster_state
         if cluster_state is None:
             return False

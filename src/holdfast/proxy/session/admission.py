@@ -126,10 +126,12 @@ class SessionAdmission:
         return parse_traffic_class(text) if text else ""
 
     def count_execution(self, request: Request) -> None:
+        """Call `count_statement` if the message is a Query or an Execute."""
         if request.kind in EXECUTING_MESSAGES:
             self.count_statement(request.sql or b"")
 
     def count_statement(self, sql: bytes) -> None:
+        """Tell the throttle that an execution of ``sql`` begins."""
         counter = self._links.endpoint.throttle.counter
         usage = self._permits.usage
         counter.begin(usage, counter.hash_statement(sql, 0, usage), not self._has_locks, time.monotonic() * 1000)

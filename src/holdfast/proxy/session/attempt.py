@@ -71,7 +71,10 @@ class Attempt:
     def restart(
         self, preamble: tuple[bytes, ...], earlier_loss: EarlierLoss | None, check: PendingCheck | None
     ) -> None:
-        """Prepare for the next connection. A loss after which the batch may have written is never replaced."""
+        """Prepare for the next connection, with the fields of a `Restart`.
+
+        If an earlier attempt may have written, its loss is kept, so that all later attempts stay read-only.
+        """
         self.preamble = preamble
         self.pending_check = check or self.pending_check
         if earlier_loss is not None and not self.is_read_only:
@@ -95,6 +98,7 @@ class Attempt:
         self.pending_check = None
 
     def record_request(self, message: bytes) -> None:
+        """Add a client's message to `sent`. A batch beyond `BATCH_BYTES_MAX` is not kept, and cannot be sent again."""
         if self.sent is not None and len(self.sent) + len(message) <= BATCH_BYTES_MAX:
             self.sent += message
         else:

@@ -67,9 +67,11 @@ class CommitTracking:
     def track(
         self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: IssuedToken | None = None
     ) -> bytes:
-        """Return the messages to inject if the client's message at ``start`` commits a transaction.
+        """Return the messages to send before the client's message at ``start``; empty unless that needs a token.
 
-        ``token`` is the one that was already sent, if the batch comes from the fast path.
+        ``response`` is the message's entry for the response queue, and may be changed. If it becomes a converted query,
+        the caller must send a Sync instead of the message. ``token`` is the one that was already sent, if the batch
+        comes from the fast path.
         """
         if self._exchange.queue.is_between_statements:  # the Sync of a rejected batch is discarded unseen
             self._batch = _ExecutedBatch()
@@ -232,7 +234,7 @@ def _rate_untracked(links: ServerLinks) -> list[int]:
 
 
 def apply_synthesized(exchange: Exchange, pending: Iterable[PendingResponse]) -> None:
-    """Update the prepared statements as the responses of `build_committed_response` imply."""
+    """Update the prepared statements as if the server had sent the responses of `build_committed_response`."""
     for response in pending:
         if response.state is ResponseState.PARSE and not response.is_hidden:
             exchange.requests.on_complete(exchange.state, m.PARSE_COMPLETE, response, b"", 0, 0)

@@ -46,7 +46,11 @@ def try_withhold(
     *,
     is_verified: bool,
 ) -> bool:
-    """Keep ``data`` if it is not confirmed, and return whether it was kept. Raises `ProtocolViolationError`."""
+    """Keep ``data`` in ``delivery`` if it is not confirmed, and return whether it was kept.
+
+    If a commit must be verified, this starts the verification, whose result goes to ``on_verified``. ``is_verified``
+    means that this has already happened for all of ``data``. Raises `ProtocolViolationError`.
+    """
     must_wait = links.endpoint.must_withhold(server)
     if not (must_wait or is_verified):
         delivery.is_verifying = delivery.is_verifying or _begin_verification(

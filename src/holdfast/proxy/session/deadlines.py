@@ -29,7 +29,7 @@ from holdfast.system import pacing, schedule
 
 
 class SessionTimeoutEnforcer:
-    """Periodic check of all sessions, which avoids a timer per statement."""
+    """Periodic check of all sessions against the timeouts of their traffic classes. No statement needs a timer."""
 
     def __init__(
         self,

@@ -24,14 +24,16 @@ class Reject:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Give up the server connection, and repeat work on the next one. `restart` creates it from the resend table."""
+    """Give up the server connection, and repeat work on the next one. The module `restart` creates these."""
 
     preamble: tuple[bytes, ...] = ()
     """The statements that reopen the transaction."""
     batch: bytes = b""
     """The client's messages to send again."""
     earlier_loss: EarlierLoss | None = None
+    """The loss of the server that ran the batch before, if that is the cause."""
     check: PendingCheck | None = None
+    """The check that the batch must pass on its next server, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,10 @@ WaitResult = ServerConnection | RoutedWork | Reject | Restart | None
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Buffer the client's input until a function returns. It may raise `ServerRefusedError`."""
+    """Buffer the client's input until a function returns. It may raise `ServerRefusedError`.
+
+    The function is ``until``. Its `ServerRefusedError` ends the session.
+    """
 
     until: Callable[[], Awaitable[WaitResult]]
     releases_server: bool = False

@@ -53,6 +53,7 @@ class Exchange:
         return self.replies.queue
 
     def find_running_sql(self) -> bytes | None:
+        """Return the text of the oldest unanswered statement, preferably not a lone BEGIN; None if there is none."""
         if self.fast_batch.data:
             return self.fast_batch.text
         texts = [response.sql for response in self.replies.queue.pending() if response.sql is not None]

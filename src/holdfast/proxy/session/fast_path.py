@@ -3,6 +3,8 @@
 While nothing else is in progress, a common batch (`FastBatch`) is sent to the server at once and its response is passed
 through. Any other event makes the session call `FastPath.fall_back`, which replays the batch into the trackers of the
 general path. See docs/internals/proxy.md.
+
+The fast path is only an optimization: the client and the server must see what they would see on the general path.
 """
 
 from __future__ import annotations
@@ -102,7 +104,11 @@ class GeneralPath(ServerHandler, Protocol):
 
 
 class FastPath(QueuedSession):
-    """The owner of the batch in flight, and the first receiver of all data from both sides. It is compiled."""
+    """The owner of the batch in flight, and the first receiver of all data from both sides. It is compiled.
+
+    Data enters through `on_data`, or else through `on_client_data` and `on_server_data`. Whatever is not a common batch
+    or its successful response is passed on to the `Session`.
+    """
 
     __slots__ = (
         *("_admission", "_commit_tracker", "_exchange", "_links", "_permits", "_phase", "_quarantine", "_session"),
@@ -131,7 +137,7 @@ class FastPath(QueuedSession):
         self.router: BatchRouter | None = None
         self._phase = _OFF
         self.wait: PoolWaiter | AdmissionFuture | None = None
-        """That of the batch for a pooled connection or for admission."""
+        """The batch's wait for a pooled connection or for admission, if any."""
         self.is_unused = False
         """True if the client has sent nothing since `Session.mark_unused`."""
         self._statement_hash = 0  # of the batch
@@ -164,6 +170,7 @@ class FastPath(QueuedSession):
         sock.data_callback = discard_data if self.router is None else self.on_client_data  # a method takes memory
 
     def on_data(self, sock: Socket, data: bytes) -> None:
+        """Process data from the client's socket or from the server's, as the reactor delivers it."""
         if sock is self.socket:
             now_s = syscalls.monotonic()
             if self._phase == _FAST_READY and not self._timer.request:  # the common case, without a call
@@ -175,6 +182,7 @@ class FastPath(QueuedSession):
             self._dispatch_server_data(data)
 
     def on_client_data(self, data: bytes) -> None:
+        """Process the client's data, which the read router sees first if the session has one."""
         self._restart_timer(syscalls.monotonic())
         if self.router is None or not self._session.try_route(data):
             self._dispatch_client_data(data, syscalls.monotonic())
@@ -531,7 +539,7 @@ class FastPath(QueuedSession):
         return self.build_token_content(batch.token[0])
 
     def build_token_content(self, token: bytes) -> bytes:
-        """Return the `TokenMessage` of a token in this session."""
+        """Return the content of the WAL message for ``token``: a `TokenMessage`, which also identifies the client."""
         if not self._token_suffix:
             text = TokenMessage("", self._session.client.build_identity(self._links.login)).to_text()
             self._token_suffix = text.removeprefix('["').encode()

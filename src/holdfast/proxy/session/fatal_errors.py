@@ -38,7 +38,11 @@ def is_meant_for_session(exchange: Exchange, links: ServerLinks, error: m.ErrorR
 def find_fatal_error(
     exchange: Exchange, links: ServerLinks, interruption: Interruption, *, is_hidden: bool
 ) -> m.ErrorReport | None:
-    """Return the error that ends the session after a loss, or None if the session survives."""
+    """Return the error that ends the session after a loss, or None if the session survives.
+
+    ``is_hidden`` means that the work has committed, and that the client receives its normal response. A session ends if
+    it has state that cannot be restored, or if it has lost work and has not opted in to survivable errors.
+    """
     loss = interruption.loss
     server_error = interruption.server_error
     is_survivable = has_survivable_errors(exchange, links)

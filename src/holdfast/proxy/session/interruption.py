@@ -43,10 +43,14 @@ RELEASED_FOR_SWITCHOVER: Final = "the primary is being switched over"
 
 @dataclass(slots=True)
 class Interruption:
-    """The loss of a server connection, until its work has been sent again or the client has been told."""
+    """The loss of a server connection, until its work has been sent again or the client has been told.
+
+    `describe_loss` creates it. `LossRecovery` adds to its ``facts`` until `next_action` is a final one.
+    """
 
     server: ServerConnection
     reason: str
+    """A description of the loss, for the errors that the client receives."""
     server_error: m.ErrorReport | None
     """The fatal error that the server has sent, if any."""
     loss: ConnectionLoss
@@ -55,6 +59,7 @@ class Interruption:
     """The statements' SQL by name, with that of unanswered Parse messages, which the session forgets for a replay."""
     portals: Portals
     batch: bytes
+    """The client's unanswered messages; empty if they cannot be sent again."""
     was_idle_in_transaction: bool
     is_truncated: bool
     """True if the client has received part of a message, so that no error can follow."""
@@ -83,14 +88,17 @@ class Interruption:
 
     @property
     def has_only_read(self) -> bool:
+        """True if neither the statements of the block nor the new primary's catalog show a possible write."""
         return self.shows_no_write and self.effect is Effect.READS
 
     @property
     def has_lost_work(self) -> bool:
+        """True if a batch was unanswered or a transaction block was open."""
         return bool(self.loss.responses) or self.loss.status != m.IDLE
 
     @property
     def next_action(self) -> Action:
+        """The action that `resend_rules` gives for the present facts."""
         return decide(self.cause, self.facts)
 
     @property
@@ -127,7 +135,11 @@ def describe_loss(
     *,
     commit_unconfirmed: bool,
 ) -> Interruption:
-    """Collect what is known of the work on ``server``, which is lost but still attached."""
+    """Collect what is known of the work on ``server``, which is lost but still attached.
+
+    ``server_error`` is the fatal error that it has sent, if any. For ``commit_unconfirmed``, see
+    `classify_connection_loss`.
+    """
     queue = exchange.queue
     routed = links.current.routed
     loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)

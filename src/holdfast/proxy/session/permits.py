@@ -25,15 +25,17 @@ class WorkEnd(Enum):
     DEFERRED = auto()
     """The statement waits for something else, and will request admission again."""
     UNUSED = auto()
+    """The admission is returned without counting a completed transaction."""
     REJECTED = auto()
     """A statement will not run, but its transaction keeps the admission."""
     ABANDONED = auto()
+    """The work is given up, and all permits are returned."""
     LOST = auto()
     """The server has failed, so no other session is admitted in its place for now."""
     WITHDRAWN = auto()
     """A statement stops waiting."""
     WITHDRAWN_FROM_PIPELINE = auto()
-    """Likewise, while an earlier one is running."""
+    """A statement stops waiting while an earlier one of the session is running."""
 
 
 _KEEPS_QUERY_PERMITS = (WorkEnd.COMPLETED, WorkEnd.DEFERRED, WorkEnd.UNUSED)

@@ -176,6 +176,7 @@ class PlannedMove:
         return self._links.server is None or (self.prepare() and self.close_idle_server())
 
     def close_idle_server(self) -> bool:
+        """Close an idle server connection unless the session is pinned to it. Return False if it is busy."""
         if self._links.server is None:
             return True
         if not self._session.is_server_idle(self._links.server):

@@ -63,6 +63,7 @@ class Preflight:
         return stall, register_injected(self._exchange.queue, injected) + m.message(m.FLUSH)
 
     def end_stall(self, stall: StalledMessage) -> None:
+        """Put the stalled message back into the client's input, now that the server has answered."""
         message = stall.message
         if self._exchange.queue.is_skipping:
             self._probe = None
@@ -78,7 +79,10 @@ class Preflight:
         self._exchange.replies.abandon_injected(stall.was_in_batch)
 
     def close_forgotten(self, bind: bytes) -> bytes:
-        """Return a Close if ``bind``, whose text is unknown, could reach a statement that a rejected Parse replaced."""
+        """Return a Close of the unnamed statement if ``bind`` uses it although the session has none; else nothing.
+
+        After the proxy has rejected a Parse, the server still has the previous statement, which the Bind would run.
+        """
         if _parse_statement_name(bind) != b"" or b"" in self._exchange.state.prepared:
             return b""
         return register_injected(self._exchange.queue, [_build_close(b"")])
@@ -123,6 +127,8 @@ class Preflight:
         """Return the messages to stall ``message`` for, or None if its prepared statement has the known shape.
 
         The client's next message is at ``buffer[end:]``.
+
+        An empty list means that the pending responses must arrive first. The message then comes here again.
         """
         probe = self._probe
         self._probe = None

@@ -1,4 +1,8 @@
-"""The check of a read at its next server. Neither a standby nor READ ONLY prevents outside effects."""
+"""The check of a failed read before it is repeated on its next server.
+
+Neither a standby nor READ ONLY keeps a function from acting outside the database, so that server's catalog must show
+that the read cannot (`protocol.effects`).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,11 @@ async def acquire_for_retry(
     batch: bytes,
     acquire: Callable[[], Awaitable[ServerConnection | Reject]],
 ) -> ServerConnection | Reject:
-    """Return the result of ``acquire``, or an error if the resend table does not allow ``batch`` on that server."""
+    """Return the result of ``acquire``, or an error if the resend table does not allow ``batch`` on that server.
+
+    The attempt must have a `PendingCheck`, whose error is the one returned. A `ServerRefusedError` of ``acquire`` is
+    passed on.
+    """
     check = exchange.attempt.pending_check
     assert check is not None
     if check.delay_s:

@@ -1,4 +1,13 @@
-"""Recovery of a session from the loss of its server, as the table in `resend_rules` directs."""
+"""Recovery of a session from the loss of its server, as the table in `resend_rules` directs.
+
+`Session` detaches the server, describes the loss as an `Interruption`, and calls `LossRecovery.advance`. That either
+establishes more facts and is called again, or ends in one of these ways:
+
+- A read is sent again (`restart`), or the transaction is replayed on the new primary (`transaction_replay`).
+- The commit is found in the WAL, and the client receives the response that the server would have sent, if it is known.
+- The client receives an error that states the outcome (`fatal_errors`).
+- Nothing was in progress, and the next statement simply acquires another connection.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +115,10 @@ class LossRecovery:
 
     @property
     def unresolved(self) -> Interruption | None:
-        """The loss, until a replay has begun and its transaction is known not to have committed."""
+        """The loss whose outcome is still being determined, or None.
+
+        It counts as determined once a replay has begun and the transaction is known not to have committed.
+        """
         is_resolved = self.replay is not None and Fact.NOT_COMMITTED in self._interruption.facts
         return self._interruption if self.is_running and not is_resolved else None
 

@@ -88,6 +88,7 @@ class SequenceValues:
         return bool(self._saved.values) and self._links.current.catalog.reads_sequences
 
     def on_attached(self, server: ServerConnection) -> None:
+        """Follow the session to ``server``, if that is a new dedicated backend of the read-write port."""
         is_dedicated = self._links.current.pool_handle is None and self._links.endpoint.kind is EndpointKind.WRITE
         if is_dedicated and server.backend_state is not self._backend:
             self.on_backend_closed()
@@ -95,12 +96,14 @@ class SequenceValues:
             self._saved_after_ms = self._permits.usage.began_ms
 
     def on_backend_closed(self) -> None:
+        """Record that the backend is gone. If it has run a statement since `save`, its values become unknown."""
         if self.has_unsaved:
             self._saved = UNKNOWN_SEQUENCES
         self._has_lost = self._saved != NO_SEQUENCES
         self._backend = None
 
     def mark_lost(self) -> None:
+        """Record that the session may have had values, none of which is known."""
         self._saved = UNKNOWN_SEQUENCES
         self._has_lost = True
 

@@ -49,7 +49,10 @@ _UNKNOWN_OWNER_ERROR: Final = m.error(
 
 
 def choose_discard(exchange: Exchange, links: ServerLinks, request: Request) -> bytes | Reject:
-    """Return the statement for `discard_sequences` that must precede ``request``; empty if none is needed."""
+    """Return the statement for `discard_sequences` that must precede ``request``; empty if none is needed.
+
+    The result is a `Reject` if the request could read another client's values, and they cannot be discarded before it.
+    """
     server = links.server
     kind = request.kind
     if links.current.pool_handle is None or server is None or kind == m.EXECUTE:

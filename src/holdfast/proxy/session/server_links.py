@@ -70,7 +70,11 @@ class ServerLink:
 
 
 class ServerLinks:
-    """The link to the port's own server, and the link that the session uses now. It is a `ServerRequester`."""
+    """The link to the port's own server, and the link that the session uses now. It is a `ServerRequester`.
+
+    `primary` is the former, even on the read-only port, where its server is usually a standby. `current` is the same
+    object, except while a routed read or transaction uses a standby.
+    """
 
     __slots__ = (
         *("_exchange", "_permits", "_standby_handle", "current", "endpoint", "is_client_backlogged", "login", "parked"),
@@ -101,6 +105,7 @@ class ServerLinks:
         self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
         self.reuse_candidate: ReuseCandidate | None = None
         self.is_client_backlogged = False
+        """True while the client does not read its output, so that the server's data is not read either."""
         self.routes_reads = False
 
     @property
@@ -163,7 +168,10 @@ class ServerLinks:
         return self._take_parked()
 
     async def acquire(self, waiter: PoolWaiter | None = None) -> ServerConnection | Reject:
-        """Wait for a connection that has the session's state. Raises `ServerRefusedError`."""
+        """Wait for a connection that has the session's state. Raises `ServerRefusedError`.
+
+        If the hold times out or is not allowed, the result is a `Reject` with the error for the client.
+        """
         requested_s = time.time()
         try:
             server = await self._resume_parked() or await self.endpoint.acquire(self, waiter=waiter)
@@ -403,7 +411,11 @@ class ServerLinks:
             self.forget_unnamed()
 
     def can_follow(self, batch: RejectedBatch) -> bool:
-        """Return whether the session can be put into the state in which the client expects it after the error."""
+        """Return whether the session can take the transaction status that the client expects after a rejected batch.
+
+        A change of the status needs another server connection, so the session must have no state that only this one
+        has.
+        """
         must_detach = self.current.server is not None and batch.status != self._exchange.replies.queue.status
         if must_detach and (self._exchange.state.pins or self._may_have_unverified_state()):
             return False

@@ -1,10 +1,17 @@
 """The general path of a session, on which every message in both directions is tracked (docs/internals/proxy.md).
 
-A client message passes through the stages hold, place, admit and prepare. Each receives the owners that it needs,
-and returns a `Decision`, which the session carries out. The message is then sent, and its response is confirmed and
-delivered. These invariants hold:
+A client's message enters at `Session.process_client_data`, and passes through four stages in `Session._run_stages`:
 
-- Input that has not been sent is in `client_parser`, in order. A message that must wait is put back there.
+1. *Hold* stops it while a command holds new transactions, or reports that its transaction was lost.
+2. *Place* finds the server connection, and waits if no server is available.
+3. *Admit* applies the query quarantine and the concurrency limit.
+4. *Prepare* makes sure that the statement behaves on this connection as it would on the client's own.
+
+Each stage returns a `Decision`, which the session carries out. If none objects, the message is sent. Its response
+enters at `Session.process_server_data`, and is confirmed (`confirmation`), tracked and delivered. These invariants
+hold:
+
+- Input that has not been sent is in `Exchange.parser`, in order. A message that must wait is put back there.
 - Work is sent a second time only as `resend_rules` decides.
 - Either a failure is hidden completely, or the client learns the known outcome. Unless the session has opted in to
   survivable errors, it then ends, so that no later statement runs in the belief that the earlier ones did.
@@ -142,7 +149,11 @@ def _outside_event(handler: Callable[Concatenate[Session, _P], _T]) -> Callable[
 
 
 class Session:
-    """An authenticated client's session, which outlives its server connections. It has slots, to keep it small."""
+    """An authenticated client's session, which outlives its server connections. It has slots, to keep it small.
+
+    ``process_id`` and ``secret`` are the cancel key that the client has received. The methods that are marked with
+    `_outside_event` leave the fast path first, and so may be called while a batch is in progress there.
+    """
 
     __slots__ = (
         *("_awaits_turn", "_commit_tracking", "_move", "_phase_data", "_placement", "_preflight"),
@@ -209,6 +220,7 @@ class Session:
             self.client.write(m.parameter_status(name, value))
 
     def detach(self, reason: DetachReason, status: int | None = None) -> None:
+        """Give up the server connection, and whatever depends on it. See `ServerLinks.detach` for the arguments."""
         self._end_server_bound_phase()
         self.forget_exchange()
         self.links.detach(reason, status)
@@ -235,6 +247,7 @@ class Session:
 
     @property
     def inspection(self) -> Inspection | None:
+        """The proxy's own queries on the server connection, while they run."""
         return self._state_check.inspection
 
     @property
@@ -276,6 +289,7 @@ class Session:
 
     @property
     def is_recovering(self) -> bool:
+        """True while the loss of a server is being handled, during which the client's input waits."""
         return self._recovery is not None and self._recovery.is_running
 
     @property
@@ -294,6 +308,7 @@ class Session:
 
     @property
     def is_fast_path_allowed(self) -> bool:
+        """True if the session has nothing in effect for which every message must pass through the stages."""
         is_followed = self.read_router is not None and self.read_router.transaction.is_open
         has_requirement = self._placement is not None and self._placement.has_requirement
         is_guarded = self.sequences.is_guarded
@@ -309,6 +324,7 @@ class Session:
         return bool(classes) and (self.permit.traffic_class in classes or self.permits.version != admission.version)
 
     def is_client_waiting(self) -> bool:
+        """Return whether the client awaits a response. Only then does the time count towards its latency."""
         queue = self.exchange.replies.queue
         if queue.is_copying_in:
             return False
@@ -422,7 +438,10 @@ class Session:
 
     @_outside_event
     def track_messages(self) -> None:
-        """Continue on the general path, which alone can hold, shed or throttle a statement."""
+        """Leave the fast path, because only the general path can hold, shed or throttle a statement.
+
+        The decorator does all of the work.
+        """
 
     def defer_login(self, login: ProvisionalLogin | None) -> None:
         """Require the verification of ``login``, if any, before the first statement that is not routed."""
@@ -464,7 +483,11 @@ class Session:
 
     @_outside_event
     def terminate(self, report: m.ErrorReport | None) -> None:
-        """Close both connections, sending ``report`` to the client first, as 08007 if its work may commit."""
+        """Close both connections, after sending ``report``, if any, to the client.
+
+        If the session's work may still commit, an SQLSTATE that invites a retry is replaced by 08007
+        (`qualify_termination`).
+        """
         is_truncated = self.exchange.replies.inside_frame and not self.delivery.peek(Withholding.ROUTED_READ)
         if report is not None:
             unresolved = None if self._recovery is None else self._recovery.unresolved
@@ -545,7 +568,10 @@ class Session:
             self._release_withheld(server, is_verified=False)
 
     def is_route_current(self, server: ServerConnection) -> bool:
-        """Return whether `reroute` would only take the session, which uses ``server``, off the fast path."""
+        """Return whether the routing requires no action of this session, which uses ``server``.
+
+        The caller can then omit `reroute`, which would needlessly take the session off the fast path.
+        """
         endpoint = self.endpoint
         if server.on_hold or self.delivery.is_unconfirmed or endpoint.must_hold(server):
             return False
@@ -607,6 +633,7 @@ class Session:
             self.endpoint.opt_outs.add(self.login, self.endpoint.routing.epoch)
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
+        """Stop reading from the server while the client's write buffer is full, or resume that."""
         self.links.is_client_backlogged = is_backlogged
         if not is_backlogged:
             self._update_reading()
@@ -616,6 +643,7 @@ class Session:
             self.server.pause_reading(is_backlogged)
 
     def on_server_backpressure(self, is_backlogged: bool) -> None:
+        """Stop reading from the client while the server's write buffer is full, or resume that."""
         self._update_reading()
         if not is_backlogged:
             self.release_pooled_server()
@@ -623,6 +651,7 @@ class Session:
     # Describe
 
     def try_route(self, data: bytes) -> bool:
+        """Offer new input to the read router. Return True if it is a single read that the router has taken over."""
         router = self.read_router
         assert router is not None
         router.transaction.count_input()
@@ -654,6 +683,10 @@ class Session:
 
     @_outside_event
     def process_client_data(self, data: bytes) -> None:
+        """Process the buffered input and ``data``, or only buffer ``data`` if the session is waiting.
+
+        A protocol violation ends the session with SQLSTATE 08P01.
+        """
         if self.is_closed:
             return
         self.fast_path.is_unused = False
@@ -708,7 +741,10 @@ class Session:
 
     @_outside_event
     def end_input(self) -> bool:
-        """Treat the end of the client's input as Terminate; return False if no work precedes it."""
+        """Handle a client that has shut down its sending side, as if it had sent Terminate.
+
+        Return True if earlier work must still be answered, for which the connection stays open.
+        """
         parser = self.exchange.parser
         if self.is_closed or self.is_recovering or parser.inside_frame:
             return False
@@ -1134,6 +1170,7 @@ class Session:
         self.permits.release(WorkEnd.WITHDRAWN_FROM_PIPELINE if is_pipelined else WorkEnd.WITHDRAWN)
 
     def wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
+        """Take over the batch ``data`` from the fast path, with its place in the pool's wait queue."""
         self.exchange.parser.append(data)
         self._start_wait(Wait(partial(self.links.acquire, waiter)))
         self._time_wait(HELD if waiter.is_held else QUEUED)
@@ -1146,6 +1183,7 @@ class Session:
         waiter.abandon(pool)
 
     def wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
+        """Take over the batch ``data`` from the fast path, with its place in the admission queue."""
         self.exchange.parser.append(data)
         self._start_wait(Wait(partial(self._admission_control.wait_for, future)))
 
@@ -1234,6 +1272,7 @@ class Session:
         self.exchange.clear_record()
 
     def try_serve_stale(self, data: bytes) -> bool:
+        """Answer the batch from the stale result cache if no server is reachable. Return whether it was answered."""
         stale_results = StaleResults(self.exchange, self.links, self.permits)
         is_needed = self.is_unblocked() and stale_results.is_needed() and not self.provisional_login
         response = stale_results.serve(data) if is_needed else None
@@ -1300,7 +1339,10 @@ class Session:
             self._handle_server_loss(UNCONFIRMED_REASON, commit_unconfirmed=True)
 
     def verify_if_idle(self) -> bool:
-        """Begin a verification without a statement from the client; return whether one has begun."""
+        """Begin to verify the session's state against its server, and return whether queries are now running.
+
+        A busy session is verified at the end of its transaction instead.
+        """
         if self.fast_path.has_batch or not (self.is_unblocked() and self.exchange.queue.is_idle):
             self.link.activity.require_review()
             return False
@@ -1507,10 +1549,12 @@ class Session:
             self.apply_route_setting()
 
     def is_server_idle(self, server: ServerConnection) -> bool:
+        """Return whether ``server`` has no transaction, no undelivered response and no cancel request in flight."""
         is_busy = self.fast_path.has_batch or self.delivery.is_unconfirmed or self.inspection
         return not is_busy and self.exchange.queue.is_idle and server.is_settled
 
     def release_pooled_server(self) -> None:
+        """Return a shared connection to its pool, if it is idle and the session has no state that pins it."""
         if self.link.routed is not None:
             self._release_standby(self.link.routed)
         elif (
@@ -1540,11 +1584,13 @@ class Session:
         self.fast_path.is_unused = self.server is not None
 
     def close_unused_server(self) -> None:
+        """Close the server connection if the client has sent nothing since `mark_unused`. See `PlannedMove`."""
         move = self.move
         move.close_unused_server()
         self._move = move if move.closes_after_save or self.is_held else None
 
     def forget_exchange(self) -> None:
+        """Discard the commit tracking and the unconfirmed output that belong to the present server connection."""
         self._commit_tracking = None
         self.delivery.forget_connection()
 
@@ -1609,6 +1655,7 @@ class Session:
 
     @_outside_event
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        """Recover from the loss of ``server``, if the session still uses it. Errors to the client quote ``reason``."""
         if server is self.server:
             if self._routed_read is None:  # the proxy also abandons the reads of a standby that only lags
                 self.endpoint.report_outcome(server.target, ProxyContactResult.RESET)
@@ -1696,7 +1743,11 @@ class Session:
         return self._wait_task
 
     def rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
-        """Drop the server connection, if any, and forget its transaction and whatever was waiting for it."""
+        """Drop the server connection, if any, and forget its transaction and whatever was waiting for it.
+
+        The session continues in the transaction ``status``, with the given `SessionState.prepared` and
+        `SessionState.shapes`.
+        """
         self._cancel_wait()
         self.detach(DetachReason.ABANDONED, status)
         self.abort_transaction(status)

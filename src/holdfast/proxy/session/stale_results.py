@@ -23,7 +23,7 @@ _UNAVAILABLE_SQLSTATES: Final = ("53", "57P03")
 
 
 class StaleResults:
-    """A session's access to the stale result cache. It is created on first use."""
+    """A session's access to the stale result cache. It has no state, and is created for each use."""
 
     __slots__ = (
         "_exchange",
@@ -45,7 +45,7 @@ class StaleResults:
         return None if cache_key is None else ResultRecorder(cache, cache_key)
 
     def start_recording_messages(self, data: bytes) -> ResultRecorder | None:
-        """Do the same for the messages that an idle session sends on the general path, such as after a wait."""
+        """Call `start_recording` if ``data``, which an idle session sends on the general path, is a `FastBatch`."""
         batch = FastBatch()
         if self._exchange.state.pins or not batch.try_begin(data, self._exchange.requests.texts):
             return None
@@ -65,6 +65,7 @@ class StaleResults:
 
     @staticmethod
     def may_replace(report: m.ErrorReport) -> bool:
+        """Return whether ``report`` says that the database is unavailable or overloaded."""
         return report.sqlstate.startswith(_UNAVAILABLE_SQLSTATES)
 
     def serve(self, data: bytes) -> bytes | None:

@@ -91,7 +91,11 @@ class StateCheck:
         self._has_checked_catalog = False  # likewise
 
     def await_agent_exit(self, request: Request) -> Decision:
-        """Hold a statement that the agent's connection for catalog checks would delay or fail, until that is closed."""
+        """Delay a statement until the agent has closed its connection for catalog checks (`catalog_versions`).
+
+        This applies to statements that need a database to themselves, such as DROP DATABASE, or that may terminate
+        other backends. The agent's connection could delay them or make them fail.
+        """
         if self._has_agent_left or request.kind not in (m.QUERY, m.PARSE, m.BIND):
             return None
         sql = request.sql or b""
@@ -134,7 +138,7 @@ class StateCheck:
         return Wait(begin)
 
     def forget_preparation(self) -> None:
-        """Record that the statement for which the waits above were made has been sent or rejected."""
+        """Let the next statement pass through `await_agent_exit` and `await_catalog` again."""
         self._has_agent_left = False
         self._has_checked_catalog = False
 
@@ -338,6 +342,7 @@ class StateCheck:
             self._exchange.state.pin(PinReason.UNVERIFIED)
 
     def on_server_lost(self, server: ServerConnection) -> None:
+        """Pin the session if its transaction may have changed state that ``server`` can no longer report."""
         is_checking = self.inspection is not None
         self._pin_unverified(server, StateChangeRisk.POSSIBLE if is_checking else StateChangeRisk.LIKELY)
 

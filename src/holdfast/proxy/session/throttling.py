@@ -62,6 +62,8 @@ class ThrottleCancellation:
     """The response to a statement that the throttle is canceling, which may have rows before the error.
 
     The session withholds it and the client's further input, so the signal cannot hit a later statement.
+
+    `is_signalled` becomes true once no signal is in transit any more, or that can no longer be found out.
     """
 
     def __init__(self, *, is_deadlock: bool) -> None:
@@ -147,6 +149,7 @@ class SessionThrottling:
         return self._waiter is not None
 
     async def wait_to_route(self, sql: bytes) -> Reject | None:
+        """Wait until the read of `must_wait_to_route` may run. Return None then, or its rejection."""
         while (rejection := await self._await_turn()) is None and self.must_wait_to_route(sql):
             pass
         return rejection
@@ -321,6 +324,7 @@ class SessionThrottling:
         return self._links.server if action is Action.CANCEL else None
 
     def summarize_repeated(self) -> CodeSummary:
+        """Return the code that would run again after a cancellation; an empty summary if it needs no check."""
         if self.keeps_deadlocking or is_declared_safe(self._links):
             return CodeSummary()
         return summarize_batch(self._exchange.attempt.sent or b"", self._exchange.state.prepared)

@@ -34,7 +34,11 @@ class ReplayHost(Protocol):
 
 
 class TransactionReplay:
-    """One interrupted transaction, until it continues on the new primary or is given up. It starts at once."""
+    """One interrupted transaction, until it continues on the new primary or is given up. It starts at once.
+
+    ``await_primary`` returns a connection to the next primary, or None if there is no new one. ``on_end`` is called
+    exactly once. The replay has succeeded if `failure` is None then.
+    """
 
     def __init__(
         self,
@@ -78,8 +82,9 @@ class TransactionReplay:
     def interrupt(self, *, is_rejection: bool = False) -> bool:
         """End the replay early. Return True if the original loss will be reported, and False if the session continues.
 
-        The original error says that nothing was committed. That is certain until the unanswered requests are passed
-        on, and if one of them is rejected, because only the last can commit.
+        The original error says that nothing was committed, so it may be reported only while that is certain. It is
+        certain until the unanswered requests are passed to the session. It also is if the proxy rejects one of those
+        (``is_rejection``), because only the last of them can commit.
         """
         if self.failure is None and self._may_commit and not is_rejection:
             self._succeed()

@@ -26,6 +26,7 @@ def list_batch_statements(exchange: Exchange) -> list[bytes] | None:
 
 
 def describe_session(exchange: Exchange, links: ServerLinks) -> Fact:
+    """Return the facts that follow from the session's state, whatever its current batch is."""
     facts = Fact.NONE
     if not exchange.state.pins:
         facts |= Fact.RESTORABLE
@@ -37,6 +38,7 @@ def describe_session(exchange: Exchange, links: ServerLinks) -> Fact:
 
 
 def describe_batch(exchange: Exchange, links: ServerLinks) -> Fact:
+    """Return the facts about the current batch; none if it is incomplete or cannot be sent again."""
     if exchange.attempt.sent is None:
         return Fact.NONE
     if links.current.routed is not None and links.current.routed.text:
@@ -64,7 +66,11 @@ def is_declared_safe(links: ServerLinks) -> bool:
 
 
 def describe_repetition(links: ServerLinks, running: RunningWork | None, effect: Effect, *, permitted: Effect) -> Fact:
-    """Return the `REPEATABLE` facts of a read or a transaction, just before it is sent to the next server."""
+    """Return the `REPEATABLE` facts of a read or a transaction, just before it is sent to the next server.
+
+    ``effect`` is the most that the work can do according to the catalog, and ``permitted`` the most that may be
+    repeated.
+    """
     facts = Fact.NONE if is_blamed(links, running) else Fact.UNSUSPECTED
     if effect <= permitted or is_declared_safe(links):
         facts |= Fact.CONTAINED
