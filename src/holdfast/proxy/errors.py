@@ -23,11 +23,13 @@ def make_fatal(report: m.ErrorReport, server_error: m.ErrorReport | None = None)
     """Return ``report`` as the error that ends a session, with the same SQLSTATE.
 
     If the server has ended the session with ``server_error``, the client sees that message, as it would on a direct
-    connection, and the outcome moves to the detail.
+    connection, and the outcome moves to the detail. The hint says to reconnect. If the SQLSTATE means that the
+    transaction has not committed (57P01 or 40001), it also says to retry.
     """
     if report.is_fatal and server_error is None:
         return report
-    hint = _RECONNECT_HINT if report.hint == _RETRY_HINT else f"{report.hint or ''} {_CLOSED_HINT}".lstrip()
+    may_retry = not report.is_fatal and report.sqlstate in (ADMIN_SHUTDOWN, "40001")
+    hint = _RECONNECT_HINT if may_retry else f"{report.hint or ''} {_CLOSED_HINT}".lstrip()
     if server_error is None or not server_error.is_fatal:
         return m.fatal(report.sqlstate, report.text, detail=report.detail, hint=hint)
     outcome = f"{report.text[:1].upper()}{report.text[1:]}."
