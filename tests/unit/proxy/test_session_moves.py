@@ -527,3 +527,13 @@ def test_replayable_transaction_is_stopped_by_the_hold_and_continues_after_the_s
     assert client.read() == "SELECT T"
     node = "n2" if end == "promotion" else "n1"
     assert proxy.executed == [f"{node}: {sql}" for sql in ["begin", READ] * (end != "release") + ["select 2"]]
+
+
+@in_both_pool_modes
+def test_loss_is_not_taken_for_a_switchover_because_of_its_description(proxy: ScriptedProxy) -> None:
+    client = proxy.connect()
+    client.run("begin", READ)
+    proxy.executed.clear()
+    client.server.connection.abort("the primary is being switched over")
+    assert "57P01" in client.run("select 2")
+    assert proxy.executed == []

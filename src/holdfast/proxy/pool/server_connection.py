@@ -224,6 +224,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """Monotonic time at which `checked_lsn` was received."""
         self.on_end: Callable[[ServerConnection], None] | None = None
         self.has_ended = False
+        self.is_released_for_switchover = False
         self.has_responded = False
         self.is_accepted = False
         """True once the server has sent an authentication message, which it does only while it accepts logins."""
@@ -377,6 +378,11 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
         self._mark_lost(reason)
+
+    def release_for_switchover(self) -> None:
+        """Call `abort` on a connection whose idle transaction is to be replayed after a switchover."""
+        self.is_released_for_switchover = True
+        self.abort("the primary is being switched over")
 
     def _mark_lost(self, reason: str) -> None:
         if self._lost_reason is not None:

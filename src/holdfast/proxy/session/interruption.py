@@ -37,8 +37,6 @@ from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.work_facts import describe_batch, describe_session, is_blamed, is_declared_safe
 
 _KEEPS_SNAPSHOT: Final = re.compile(rb"isolation\b(?! level read committed)|declare\b", re.IGNORECASE)
-RELEASED_FOR_SWITCHOVER: Final = "the primary is being switched over"
-"""The reason with which the proxy itself closes the connection of an idle transaction, to replay it."""
 
 
 @dataclass(slots=True)

@@ -19,7 +19,7 @@ from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.proxy.session.interruption import RELEASED_FOR_SWITCHOVER, plan_idle_replay
+from holdfast.proxy.session.interruption import plan_idle_replay
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.permits import Permits, WorkEnd
 from holdfast.proxy.session.phase import Phase
@@ -112,7 +112,7 @@ class PlannedMove:
         """Close the server connection, because the switchover has begun. The replay waits for its end."""
         if self.awaits_replay and self._links.server is not None:
             self.awaits_replay = False
-            self._links.server.abort(RELEASED_FOR_SWITCHOVER)
+            self._links.server.release_for_switchover()
 
     def end_idle_batch(self) -> None:
         """Take the next step to end a batch that has only prepared, in which the server keeps a transaction open."""

@@ -40,7 +40,7 @@ from holdfast.proxy.session.commit_tracking import apply_synthesized
 from holdfast.proxy.session.decisions import Reject, Restart
 from holdfast.proxy.session.exchange import Exchange
 from holdfast.proxy.session.fatal_errors import find_fatal_error
-from holdfast.proxy.session.interruption import RELEASED_FOR_SWITCHOVER, Interruption
+from holdfast.proxy.session.interruption import Interruption
 from holdfast.proxy.session.permits import Permits
 from holdfast.proxy.session.restart import EMPTY_TRANSACTION, plan_retry
 from holdfast.proxy.session.server_links import ServerLinks
@@ -203,7 +203,7 @@ class LossRecovery:
         interruption = self._interruption
         endpoint = self._links.endpoint
         interruption.facts &= ~Fact.MAY_AWAIT
-        is_planned = interruption.reason == RELEASED_FOR_SWITCHOVER  # the switchover may also be aborted
+        is_planned = interruption.server.is_released_for_switchover  # the switchover may also be aborted
         if not is_planned and await self._is_server_running():
             return None
         lost_target = interruption.server.target
