@@ -23,11 +23,13 @@ def make_fatal(report: m.ErrorReport, server_error: m.ErrorReport | None = None)
     """Return ``report`` as the error that ends a session, with the same SQLSTATE.
 
     If the server has ended the session with ``server_error``, the client sees that message, as it would on a direct
-    connection, and the outcome moves to the detail.
+    connection, and the outcome moves to the detail. The hint says to reconnect. If the SQLSTATE means that the
+    transaction has not committed (57P01 or 40001), it also says to retry.
     """
     if report.is_fatal and server_error is None:
         return report
-    hint = _RECONNECT_HINT if report.hint == _RETRY_HINT else f"{report.hint or ''} {_CLOSED_HINT}".lstrip()
+    may_retry = not report.is_fatal and report.sqlstate in (ADMIN_SHUTDOWN, "40001")
+    hint = _RECONNECT_HINT if may_retry else f"{report.hint or ''} {_CLOSED_HINT}".lstrip()
     if server_error is None or not server_error.is_fatal:
         return m.fatal(report.sqlstate, report.text, detail=report.detail, hint=hint)
     outcome = f"{report.text[:1].upper()}{report.text[1:]}."
@@ -65,6 +67,7 @@ def build_loss_response(
 
 
 def build_outcome_unknown_error(reason: str) -> m.ErrorReport:
+    """Build the error 08007, for work that may have committed. ``reason`` describes the loss."""
     return m.error(
         "08007",
         "server connection lost: the statement may or may not have been committed",
@@ -92,6 +95,7 @@ def _build_result_lost_error(reason: str) -> m.ErrorReport:
 
 
 def build_transaction_lost_error(reason: str) -> m.ErrorReport:
+    """Build the error 57P01, for work that has certainly not committed. ``reason`` describes the loss."""
     return m.error(
         ADMIN_SHUTDOWN, "server connection lost: the transaction was not committed", detail=reason, hint=_RETRY_HINT
     )
