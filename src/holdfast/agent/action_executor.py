@@ -1,4 +1,9 @@
-"""Execution of the HA loop's actions. Long actions run as background jobs, one at a time."""
+"""Execution of the HA loop's actions. Long actions run as background jobs, one at a time.
+
+`holdfast.ha.actions` describes each action, and `ActionExecutor.HANDLERS` names its handler. A handler returns False if
+it has nothing to do yet, and the rules then choose the action again. The handler of a long action returns once it has
+started the job, so that the HA loop keeps running. Only `StageClone` can run beside another job.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
@@ -50,7 +55,12 @@ log = structlog.get_logger(__name__)
 
 
 class ActionExecutor(Coordinator):
-    """The action handlers of a data node. They raise DcsUnavailableError and PostgresError; the HA loop retries."""
+    """The action handlers of a data node.
+
+    Besides the errors of a `Coordinator`, `execute` raises `PostgresError`, `ConfigurationError`,
+    `HostEnvironmentError` and `OSError`. The error of a background job is not raised, but added to ``finished_jobs``.
+    ``on_done`` is called when a job ends.
+    """
 
     def __init__(
         self,
@@ -80,6 +90,7 @@ class ActionExecutor(Coordinator):
         self._on_done = on_done
         self._job: asyncio.Task[None] | None = None
         self._detached_position: WalPosition | None = None
+        """The end of WAL at which the standby stopped streaming, which it publishes in the election."""
         self._cleanup_task: asyncio.Task[None] | None = None
         self._lost_proxies_task: asyncio.Task[None] | None = None
         self._last_contact_ms: int | None = None
@@ -96,7 +107,9 @@ class ActionExecutor(Coordinator):
         self._staged_source: tuple[int, str | None] | None = None
         """The epoch and the upstream from which the cloner's copy is."""
         self.rebuilding = False
+        """True while a job creates or replaces the data directory."""
         self.bootstrapping = False
+        """True while this node may create the cluster."""
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
         """Finished jobs and their errors, until the HA loop collects them."""
 
@@ -120,10 +133,12 @@ class ActionExecutor(Coordinator):
 
     @property
     def has_staged_clone(self) -> bool:
+        """True if a complete copy of the current upstream, from this epoch, waits beside the data directory."""
         return self.cloner.is_staged and self._has_same_source()
 
     @property
     def busy(self) -> bool:
+        """True while a background job runs."""
         return self._job is not None and not self._job.done()
 
     async def cancel_job(self) -> None:
@@ -181,6 +196,7 @@ class ActionExecutor(Coordinator):
         self._observer.local_wal_end = await self._server.find_end_of_wal()
 
     async def _rewind(self, action: a.Rewind, rule: str, o: Observation) -> bool:
+        """Start pg_rewind once a capture is no longer due. If it fails, the same job clones the source instead."""
         source = self._find_upstream(action.source)
         wal_end = o.stopped_end_of_wal
         if source is None or wal_end is None or self.cloner.is_active:
@@ -379,6 +395,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _stop_for_switchover(self, action: a.StopForSwitchover, rule: str, o: Observation) -> bool:
+        """Start the job that waits briefly for active transactions, stops the primary and reads its end of WAL."""
         started_ms = monotonic_ms()
 
         def report() -> None:  # the voters do not cancel the switchover while this text changes
@@ -420,6 +437,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _reject_wal(self, action: a.RejectWal, rule: str, o: Observation) -> bool:
+        """Kill a primary that has lost WAL, and give its data directory a new incarnation."""
         await self._kill(a.KillPostgres(), rule, o)
         self._observer.wal_verifier.distrust()
         await self._server.mark_foreign_wal()
@@ -434,6 +452,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _join_election(self, action: a.JoinElection, rule: str, o: Observation) -> bool:
+        """Publish this node's end of WAL in the DCS. The rules have stopped or detached the server before."""
         position = o.stopped_end_of_wal if o.stopped_end_of_wal is not None else self._detached_position
         if position is None or o.member is None:
             raise PostgresError("could not join the election: the end of local WAL is unknown")
@@ -478,6 +497,7 @@ class ActionExecutor(Coordinator):
         return not already_requested
 
     async def _write_barrier_record(self, action: a.WriteBarrier, rule: str, o: Observation) -> bool:
+        """Write a WAL record, and remember the LSN that the quorum must flush before commits are acknowledged."""
         if o.cluster_state is not None and o.cluster_state.phase is EpochPhase.PROMOTING:
             self._event_log.record("primary.promoted", action.epoch, rule)
         record = await self._server.write_epoch_record(action.epoch)
@@ -485,6 +505,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _update_postgres_quorum(self, action: a.ApplyPostgresQuorum, rule: str, o: Observation) -> bool:
+        """Set synchronous_standby_names, unless it is unknown which quorum the DCS has: then only find that out."""
         if self._in_doubt_swap is not None:
             await self._resolve_in_doubt_swap(self._in_doubt_swap)
             return True
@@ -553,6 +574,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _commit_configuration(self, action: a.CommitConfiguration, rule: str, o: Observation) -> bool:
+        """End the promotion: record this node as the leader in the DCS, and then apply a synchronous quorum."""
         if o.cluster_state is not None and o.member is not None:
             new_state = o.cluster_state.with_leader(o.member, action.quorum)
             if not await self._swap_cluster_state(
@@ -593,6 +615,7 @@ class ActionExecutor(Coordinator):
                 log.debug("election.cleanup_failed", epoch=epoch, error=str(error))
 
     async def _update_dcs_quorum(self, action: a.ApplyDcsQuorum, rule: str, o: Observation) -> bool:
+        """Write the quorum to the cluster state. If the request raises, the update stays `in_doubt`."""
         if o.cluster_state is None:
             return False
         new_state = o.cluster_state.with_quorum(action.quorum)

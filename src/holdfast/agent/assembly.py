@@ -1,7 +1,8 @@
 """The processes of an agent and of a witness while they are assembled, before any of their services runs.
 
 A feature's parts ``agent``, ``background`` and ``witness`` each have a function ``install``, which receives one of
-these objects and adds to it. The core installs its own services in the same way.
+these objects and adds to it. The core installs its own services in the same way. A *part* is a module with a reserved
+name in a feature's package (`holdfast.core.features`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -25,7 +26,7 @@ from holdfast.system.services import Service
 
 @dataclass(kw_only=True)
 class Assembly:
-    """The parts that every process has."""
+    """The services, routes and metrics of a process. ``token`` has the cluster's API tokens."""
 
     token: Tokens
     get_topology: Callable[[], ClusterTopology]
@@ -50,9 +51,9 @@ class WitnessAssembly(Assembly):
 
 @dataclass(kw_only=True)
 class NodeAssembly(Assembly):
-    """The process of a node's HA loop, which is for what a failover needs, or what changes the server.
+    """The process of a node's HA loop. Add a service here only if a failover needs it, or if it changes the server.
 
-    It passes requests for the routes that no feature has added to the background process.
+    Requests for a declared route that has no handler here are passed to the background process.
     """
 
     agent: Agent
@@ -77,7 +78,7 @@ class NodeAssembly(Assembly):
 
 @dataclass(kw_only=True)
 class BackgroundAssembly(Assembly):
-    """A node's background process, which is for everything else."""
+    """A node's background process, for the services that no failover needs and that do not change the server."""
 
     context: BackgroundContext
     report_fields: dict[str, Callable[[], object]] = field(default_factory=dict)

@@ -13,7 +13,10 @@ from holdfast.postgres.rejoin import Installer, ProgressCallback
 
 
 class Cloner:
-    """The clones of one node. The methods raise `HoldfastError`, and `CopyFailedError` if a repetition is futile."""
+    """The clones of one node. A *staged* copy is made while the server keeps running, and is installed later.
+
+    The methods raise `HoldfastError`, and `CopyFailedError` if the copy has failed although the source is available.
+    """
 
     def __init__(self, server: LocalServer, progress: ProgressCallback) -> None:
         self._server = server
@@ -86,7 +89,7 @@ class Cloner:
 
     @contextlib.asynccontextmanager
     async def _classify_failure(self, source: Upstream) -> AsyncIterator[None]:
-        """Turn a failed copy into an ordinary error if the source is unavailable, because its return is a change."""
+        """Turn a `CopyFailedError` into a `PostgresError`, which is retried, if the source has become unavailable."""
         try:
             yield
         except CopyFailedError as error:

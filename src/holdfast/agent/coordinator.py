@@ -19,7 +19,12 @@ ActionHandlers = dict[type[a.Action], Callable[..., Awaitable[bool]]]
 
 
 class Coordinator:
-    """Handlers for the actions of `holdfast.ha.coordination`. They raise DcsUnavailableError and StoredStateError."""
+    """The handlers of the actions that `holdfast.ha.election.coordinate` returns.
+
+    Any voter may execute them, and several may try at once. The cluster state is written by compare-and-swap against
+    the revision in the observation, so at most one succeeds and the others decide again. `ActionExecutor` adds the
+    actions that need a local server.
+    """
 
     def __init__(self, dcs: Dcs, dcs_cache: DcsCache, peers: PeerMonitor, keys: DcsKeys, event_log: EventLog) -> None:
         self._dcs = dcs
@@ -28,15 +33,21 @@ class Coordinator:
         self._keys = keys
         self._event_log = event_log
         self.alarm: str | None = None
+        """The reason why this voter needs the operator, for its report."""
         self.wait_reason: str | None = None
         """The reason why the cluster cannot proceed, as of this HA loop iteration."""
         self.waiting_since_ms: float | None = None
         """The start of the current uninterrupted wait, even if its reason has changed."""
         self._recorded_wait_reason: str | None = None
         self.progress: str | None = None
+        """The step of the running background job, for the report."""
 
     async def execute(self, action: a.Action, rule: str, o: Observation) -> bool:
-        """Execute one action. Return False if it is not yet possible or already in progress."""
+        """Execute one action, which the rule with the ID ``rule`` has chosen for ``o``.
+
+        Return False if it is not yet possible, is already in progress, or has lost the compare-and-swap of the cluster
+        state. Raises `DcsUnavailableError`, after which a write may still have taken effect, and `StoredStateError`.
+        """
         return await self.HANDLERS[type(action)](self, action, rule, o)
 
     def begin_iteration(self) -> None:
@@ -46,6 +57,7 @@ class Coordinator:
         self.wait_reason = None
 
     async def _swap_cluster_state(self, o: Observation, new: ClusterState, kind: str, rule: str, **detail: str) -> bool:
+        """Write ``new`` and record the event ``kind``, if any. Return False if the state has changed since ``o``."""
         # Expect the revision that the decision was based on: a newer state may require a different decision.
         timestamp = self._event_log.take_timestamp()  # precedes every event that the new state causes
         revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new.to_json(), o.cluster_state_revision)
@@ -105,6 +117,7 @@ class Coordinator:
         return await self._swap_cluster_state(o, action.state, action.event, rule, **action.detail)
 
     async def _revoke_lease(self, action: a.RevokeLease, rule: str, o: Observation) -> bool:
+        """Mark the leader lease as revoked, so that the former primary can no longer renew it in the DCS."""
         if o.cluster_state is None or is_lease_revoked(o, o.cluster_state):
             return False
         revision = self._dcs_cache.lease_revision

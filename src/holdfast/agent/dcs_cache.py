@@ -42,6 +42,9 @@ class DcsCache:
 
     ``on_change`` is called after each change that the HA loop must react to, and ``on_proxy_failure_report`` when a
     proxy reports a problem with the primary.
+
+    The values are kept while the DCS is unreachable, and can be outdated at any time. A write that depends on one must
+    therefore be a compare-and-swap against its revision.
     """
 
     def __init__(
@@ -56,10 +59,12 @@ class DcsCache:
         self._on_change = on_change
         self._on_proxy_failure_report = on_proxy_failure_report
         self.synced = asyncio.Event()
+        """Set once the first snapshot has arrived. Until then, the attributes have their defaults."""
         self.connected = False
         self.cluster_state: ClusterState | None = None
         self.cluster_state_revision = ABSENT_REVISION
         self.parse_error: str | None = None
+        """The reason why the stored cluster state is unreadable; ``cluster_state`` is then None."""
         self.nodes: dict[str, NodeRecord] = {}
         """Node records. They are kept after their DCS lease expires, so that an unresponsive node is still polled."""
         self.addressed_nodes: frozenset[str] = frozenset()
@@ -67,6 +72,7 @@ class DcsCache:
         self._live_nodes: set[str] = set()
         self._newest_version: ClusterStateVersion = (0, 0)
         self.proxies: dict[str, ProxyHealthReport] = {}
+        """By DCS key, each proxy's report on its last contact with the primary."""
         self.proxy_addresses: dict[str, ProxyRecord] = {}
         self.sidecars: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
@@ -89,6 +95,7 @@ class DcsCache:
         self.backed_up_changes = 0
         """A count that rises whenever a key of `DcsKeys.backed_up` may have changed."""
         self.approved_epoch: int | None = None
+        """The epoch whose primary the operator has allowed to be replaced."""
         self.scheduled_switchover: PlannedSwitchover | None = None
         self.lease: LeaseRecord | None = None
         self.lease_revision = ABSENT_REVISION
@@ -125,6 +132,7 @@ class DcsCache:
         return tuple(r for key, r in sorted(self._participants.items()) if key.startswith(prefix))
 
     async def run(self) -> None:
+        """Follow the watch until cancelled. An unreadable value is logged, and raises nothing."""
         async for change in self._dcs.watch(self._keys.prefix):
             match change:
                 case WatchResync(snapshot):

@@ -15,9 +15,13 @@ from holdfast.postgres.rejoin import ProgressCallback
 
 
 class CaptureHooks:
-    """The calls by which the HA loop has a failed data directory captured before it modifies it. These capture none."""
+    """The calls by which the HA loop has a failed node's data directory captured before it modifies that.
+
+    This base class takes no capture. A feature assigns its own implementation to `FeatureHooks.capture`.
+    """
 
     in_progress = False
+    """True while `capture` runs."""
     directory = Path("/nonexistent")
     """The absolute path of the captures, which workers may read. The default is the conventional missing one."""
 
@@ -25,18 +29,22 @@ class CaptureHooks:
         """Receive the input of each decision, without blocking."""
 
     def is_due(self, trigger: CaptureTrigger, o: Observation) -> bool:
+        """Return whether a capture must precede the operation that ``trigger`` names."""
         return False
 
     def is_snapshot_due(self, o: Observation) -> bool:
+        """Return whether a volume snapshot of the data directory has yet to be started."""
         return False
 
     def start_snapshot(self, o: Observation, rule: str) -> None:
         """Start the volume snapshot that is due."""
 
     def waits_for_snapshot(self, o: Observation, rule: str) -> bool:
+        """Return True while the data directory must not change, because its volume snapshot is being taken."""
         return False
 
     def delays_clients(self, o: Observation) -> bool:
+        """Return whether the running capture must be cancelled, because the cluster needs this node."""
         return False
 
     async def capture(

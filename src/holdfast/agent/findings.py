@@ -19,7 +19,11 @@ class HealthFindings:
         return tuple(finding for findings in self._by_check.values() for finding in findings.values())
 
     def replace(self, check: str, findings: Iterable[Finding]) -> None:
-        """Replace the findings of the check named ``check``; an empty collection clears them."""
+        """Replace the findings of the check named ``check``; an empty collection clears them.
+
+        A finding is identified by its code and message, so each change of the message records two events. A value that
+        varies belongs in the finding's ``detail``.
+        """
         before = self._by_check.get(check, {})
         self._by_check[check] = after = {
             (finding.code, finding.message): finding for finding in limit_findings(findings)

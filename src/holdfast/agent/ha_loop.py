@@ -8,6 +8,10 @@ These invariants hold:
 - An agent may be killed between any two actions. Its successor derives the next step from the server, the DCS and the
   state file.
 - A state for which there is no rule fences the server.
+
+Start reading at `Agent._run_iteration`. Each iteration makes two decisions: `decide` says what this node must do with
+its own server, and `coordinate` says whether this voter must change the cluster state, for example to open an epoch.
+No single function performs a failover: it is the result of many iterations on several nodes.
 """
 
 import asyncio
@@ -79,7 +83,11 @@ _LEADER_GOALS = (GoalState.LEAD, GoalState.LEASE_EXPIRED, GoalState.SWITCHOVER, 
 
 
 class Agent:
-    """The agent of one data node. It implements `AgentContext` and `ApiBackend`, which document its queries."""
+    """The agent of one data node. Call `prepare` and then `run`.
+
+    It implements `AgentContext` for the services and `ApiBackend` for the HTTP API, and those protocols document its
+    queries. With ``bootstrap``, a node that has never joined a cluster may create one if the DCS has no cluster state.
+    """
 
     def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
         name = settings.node.name
@@ -92,6 +100,7 @@ class Agent:
         self._server = server
         self.dcs = dcs
         self._wake = asyncio.Event()
+        """Set to end the wait for the next iteration."""
         self._stopping = self._is_leaving = False
         cluster = settings.cluster.name
         keys = DcsKeys(cluster)
@@ -99,6 +108,7 @@ class Agent:
         self._id_generator = dependencies.id_generator
         self._observer = Observer(name, timeouts, settings.thresholds)
         self.pacer = pacing.Pacer(self._check_now)
+        """Slows periodic work down while the cluster is idle."""
         self._idle_detector = IdleDetector()
         self._dcs_cache = DcsCache(dcs, keys, self._on_dcs_change, lambda: self._probe.probe_now())
         peer_client = dependencies.peer_client
@@ -191,7 +201,12 @@ class Agent:
         self._runs_primary = self._watchdog.adopt() and self._ever_started
 
     async def run(self) -> None:
-        """Run the HA loop until `stop`. Configuration and host errors are raised only before PostgreSQL first runs."""
+        """Run the HA loop and its helper tasks until `stop` or `leave`.
+
+        The first iteration waits for the DCS. A failed action is recorded and retried, except that a faulty set-up ends
+        the loop until PostgreSQL has run once (`_is_fatal`). Errors of the loop and its tasks are raised in an
+        `ExceptionGroup`.
+        """
         pacing.current_pacer.set(self.pacer)
         async with asyncio.TaskGroup() as group:
             repairs = self._repairs.logins.run, self._repairs.run_trials
@@ -266,9 +281,10 @@ class Agent:
                 self._lease_keeper.end_prolongation()
 
     async def switch_over_for_shutdown(self, *, force: bool) -> None:
-        """Start a switchover if this is the primary and a standby is eligible, and wait until its switchover ends.
+        """Start a switchover if this is the primary and a standby is eligible, and wait until it ends.
 
-        ``force`` accepts the loss of unlogged rows and slots. Raises `TimeoutError` when the voters would cancel it.
+        ``force`` accepts the loss of unlogged rows and logical slots. Raises `TimeoutError` if the switchover outlasts
+        the time after which the voters may cancel it.
         """
         o = self._last_observation
         interval_s = self._timeouts.busy_loop_interval_ms / 1000
@@ -338,6 +354,7 @@ class Agent:
             await self._server.close()
 
     async def _observe(self) -> Observation:
+        """Poll the local server, and combine the result with the cached state of the DCS and the peers."""
         self._collect_job_results()
         if self._dcs_cache.cluster_state is not None:
             self._executor.bootstrapping = False  # a later loss of the DCS must not create a second cluster
@@ -369,6 +386,7 @@ class Agent:
         return health if error is None else replace(health, login_error=error)
 
     async def _run_iteration(self) -> None:
+        """Observe, decide, act on the server and on the cluster state, and publish the result."""
         o = await self._observe()
         try:
             decision = decide(o)
@@ -446,6 +464,7 @@ class Agent:
         await self._report_repairs(o)
 
     def _update_pace(self, decision: NodeDecision, o: Observation) -> None:
+        """Tell the pacer whether the cluster is idle, so that periodic work may run less often."""
         is_unchanged = self._idle_detector.observe(o, decision.rule.id, self.findings.current)
         self.pacer.has_clients = self._idle_detector.has_clients
         # The memory limit of a query on probation needs frequent samples from its first moment.
@@ -479,11 +498,13 @@ class Agent:
             self._wake.set()
 
     def _is_verification_stored(self) -> bool:
+        """Return whether the state file says that the running postmaster's WAL was verified."""
         saved = self._state_store.current
         postmaster_id = self._server.get_postmaster_id()
         return saved is not None and postmaster_id is not None and saved.verified_postmaster == postmaster_id
 
     async def _store_verification(self, o: Observation, rule: str) -> None:
+        """Store that the WAL is verified (`holdfast.ha.wal_verification`), so that a restarted agent knows it."""
         postmaster_id = self._server.get_postmaster_id()
         if postmaster_id is None or o.server.position is None or self._is_verification_stored():
             return
@@ -491,6 +512,11 @@ class Agent:
             await self._execute_actions((a.PersistVerification(postmaster_id),), rule, o)
 
     async def _execute_actions(self, actions: tuple[a.Action, ...], rule: str, o: Observation) -> bool:
+        """Execute ``actions`` in order, and return whether one has changed something.
+
+        An action may depend on the earlier ones, so the rest is skipped after one that fails or is still waiting for
+        its retry. ``rule`` is the ID of the rule that chose them, for the event log.
+        """
         acted = False
         for action in actions:
             kind = type(action)
@@ -524,6 +550,7 @@ class Agent:
         return isinstance(error, errors.ConfigurationError)
 
     def _record_failure(self, kind: type[a.Action], rule: str, error: errors.HoldfastError | OSError) -> None:
+        """Delay the next attempt of the action, and record an event unless this failure is already reported."""
         self._repairs.on_action_failed(kind, error)
         if kind in (a.Clone, a.StageClone):
             self._observer.on_clone_failed(monotonic_ms())
@@ -538,6 +565,7 @@ class Agent:
             )
 
     def _collect_job_results(self) -> None:
+        """Account for the background jobs that have ended. A fatal or unexpected error of a job is raised."""
         finished = self._executor.finished_jobs
         self._executor.finished_jobs = []
         for kind, failure in finished:
@@ -559,6 +587,7 @@ class Agent:
             self.findings.replace("repairs", findings)
 
     async def _fence(self, o: Observation, violation: errors.ProtocolViolationError) -> None:
+        """Raise an alarm, and stop the server immediately if it may be a primary."""
         if self._executor.alarm != str(violation):
             self._executor.alarm = str(violation)
             self.event_log.record("violation", o.promised_epoch, None, reason=str(violation))
@@ -587,6 +616,7 @@ class Agent:
             await self._server.set_incarnation(incarnation)
 
     async def _poll_server(self) -> ServerView:
+        """Return the server's state. While a job replaces the data directory, the server counts as absent."""
         if self._executor.rebuilding:
             return ABSENT_SERVER
         view = await self._server.poll()
@@ -665,6 +695,7 @@ class Agent:
         )
 
     def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
+        """Tell the `LeaseKeeper`, which works in the background, what to do with the leader lease."""
         is_leader = decision.goal_state in _LEADER_GOALS and o.leader_or_candidate == o.member
         lease_action = decide_lease_action(o, is_leader=is_leader, in_doubt=self._executor.in_doubt)
         if lease_action is LeaseAction.RENEW and o.member is not None and o.cluster_state is not None:
@@ -702,6 +733,7 @@ class Agent:
         return True
 
     async def _check_clone(self) -> None:
+        """Raise `HoldfastError` if a clone could not succeed now. Do nothing without a source, or during a copy."""
         source = self._executor.find_source(self._last_observation)
         if source is not None and not (self._executor.cloner.is_active or self._executor.rebuilding):
             await self._executor.cloner.check(source)
@@ -739,6 +771,7 @@ class Agent:
         self._wake.set()
 
     def _record_decision(self, decision: NodeDecision, o: Observation) -> None:
+        """Log a change of the rule, and record ``node.rejoined`` when the standby begins to follow a leader."""
         if decision.rule.id != self._last_logged_rule:
             self._last_logged_rule = decision.rule.id
             log.info(

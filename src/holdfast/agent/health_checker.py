@@ -1,4 +1,8 @@
-"""The service that runs the health checks of an agent or a witness, independently of the HA loop."""
+"""The service that runs the health checks of an agent or a witness, independently of the HA loop.
+
+The checks are those of `holdfast.ha.health_checks`, and their results are findings. The measurements for failure
+detection are in `holdfast.agent.health_monitor`.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

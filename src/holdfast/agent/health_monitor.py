@@ -167,7 +167,11 @@ def _counters_were_reset(previous: ActivityStats, now: ActivityStats) -> bool:
 
 
 class HealthMonitor:
-    """The sampler that produces `NodeHealth`."""
+    """The sampler that produces `NodeHealth`.
+
+    A primary writes two heartbeats: the local one commits without waiting for standbys, and the quorum heartbeat waits
+    for them. Together they tell a server that cannot write from one whose standbys do not confirm.
+    """
 
     def __init__(
         self, server: ServerHealth, timeouts: Timeouts, serves_writes: Callable[[], bool], epoch: Callable[[], int]
@@ -220,6 +224,7 @@ class HealthMonitor:
             self._heartbeats_seen = [(text, self._activity_sampled_ms) for text, _ in self._heartbeats_seen]
 
     def get_health(self) -> NodeHealth:
+        """Return the latest measurements, with their ages as of now. This performs no I/O."""
         now_ms = monotonic_ms()
         activity = self._activity
         resources = self._resources

@@ -1,4 +1,8 @@
-"""The agent's HTTP API, used by peers, proxies, operators and load balancers."""
+"""The agent's HTTP API, used by peers, proxies, operators and load balancers.
+
+`holdfast.agent.api_operations` describes the routes. The handlers of operator requests are in
+`holdfast.agent.operator_requests`, and services add their own routes through an `Assembly`.
+"""
 
 import asyncio
 import contextlib
@@ -110,6 +114,7 @@ _UNIT_BYTES = {"": 1, "B": 1, "kB": 1024, "MB": 1024**2, "GB": 1024**3, "TB": 10
 _SIZE = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]+)?) ?({'|'.join(_UNIT_BYTES)})")
 
 ControlResult = tuple[bool, str]
+"""Whether an operator request was accepted, and the message for the operator."""
 ControlHandler = Callable[[dict[str, Any]], Awaitable[ControlResult]]
 
 

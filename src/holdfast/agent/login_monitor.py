@@ -21,7 +21,10 @@ _MAX_SUSPECTS: Final = 4
 
 
 class LoginMonitor:
-    """The tester of one database after another, and more often of those that fail on any node."""
+    """The task that tests logins, and keeps the results for `holdfast.ha.repair_ladder`.
+
+    Each round tests the next database in turn, and also those whose logins fail here or on another node.
+    """
 
     def __init__(
         self,
@@ -49,7 +52,7 @@ class LoginMonitor:
         self.accepts_other_logins = True
         """False if every database is known to fail."""
         self.has_clients = True
-        """False if, in addition, no application has a session."""
+        """False if every database fails and no application has a session."""
         self.has_commit_error = False
         """Set by the caller while the heartbeat fails."""
         self.is_failover_lossless = False

@@ -1,4 +1,9 @@
-"""Construction of an `Observation` from one poll and the history of earlier polls."""
+"""Construction of an `Observation` from one poll and the history of earlier polls.
+
+The rules of `holdfast.ha` have no clock, and most have no memory. The `Observer` therefore remembers since when each
+condition has held, and puts those times into the observation. It also makes this voter's assessment of the primary, and
+checks whether the cluster state can be trusted. Points in time are milliseconds on this process's monotonic clock.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -40,26 +45,35 @@ from holdfast.ha.slowdown import find_slowdown, scale_timeouts
 from holdfast.ha.wal_verification import WalVerifier
 
 MAX_TIMEOUT_DOUBLINGS: Final = 5
+"""Limit on the doublings of the time for which the local server may be unresponsive."""
 
 
 @dataclass(frozen=True, slots=True)
 class PollResult:
-    """The state of the server, the DCS and the peers at one moment."""
+    """The state of the server, the DCS and the peers at one moment.
+
+    Most fields become the field of `Observation` that has the same name.
+    """
 
     now_ms: int
     server: ServerView
     system_identifier: str | None
+    """That of the local data directory; None if there is none, or while it is being replaced or upgraded."""
     persistent_state: PersistentState | None
     bootstrapping: bool
+    """True if this node may create the cluster."""
     rebuilding: bool
     cluster_state: ClusterState | None
     cluster_state_revision: int
     unreadable: bool
+    """True if the DCS has a cluster state that cannot be parsed."""
     participants: tuple[ElectionParticipant, ...]
     nodes: dict[str, NodeRecord]
     peers: dict[str, PeerState]
     probe: SqlProbeState
+    """The results of the SQL probes of the primary, if that is another node."""
     health: NodeHealth | None = None
+    """The measurements of the local node; None on a witness."""
     proxies: tuple[ProxyHealthReport, ...] = ()
     proxy_epochs: Mapping[str, int] = field(default_factory=dict)
     policy: Policy = DEFAULT_POLICY
@@ -80,14 +94,21 @@ class PollResult:
 
 @dataclass(slots=True)
 class Observer:
-    """The state kept between polls. It is lost when the process exits, so safety must not depend on it."""
+    """The state kept between polls. It is lost when the process exits, so safety must not depend on it.
+
+    The HA loop calls `observe`. The `ActionExecutor` reports the results of actions through the public fields and the
+    methods ``on_*``.
+    """
 
     node: str
     timeouts: Timeouts
     thresholds: Thresholds = field(default_factory=Thresholds)
     local_wal_end: WalPosition | None = None
+    """The end of the stopped server's WAL, once it has been read."""
     may_demote: bool = False
+    """True if the primary was stopped for a switchover, and a check has found no reason to abort that."""
     barrier_lsn: Lsn | None = None
+    """The LSN that the quorum must flush before the newly promoted server acknowledges commits."""
     wal_verifier: WalVerifier = field(default_factory=WalVerifier)
     ladder: RepairLadder = field(default_factory=RepairLadder)
     announcement: MemberAnnouncement | None = None
@@ -95,8 +116,10 @@ class Observer:
     _unreachable_at_ms: int | None = None
     _synchronous_names: str | None = None
     _settled_lsn: Lsn | None = None
+    """The primary's end of WAL when its current synchronous_standby_names was first seen to apply."""
     _seen_alive: bool = False
     _lacks_stream: bool = False
+    """True if the standby has an upstream from which it should stream, but does not."""
     _stream_start: tuple[str | None, WalPosition | None] = None, None
     """The standby's upstream, and its end of WAL when it last did not stream from it."""
     _stopped_ms: int | None = None
@@ -106,6 +129,7 @@ class Observer:
     _responsive_since_ms: int | None = None
     _last_poll_ms: int | None = None
     _awake_since_ms: int = 0
+    """The time before which a missing response is no evidence against the primary."""
     _streaming_since_ms: int | None = None
     _newest_state_version: ClusterStateVersion = (0, 0)
     _membership: Membership | None = None
@@ -114,6 +138,7 @@ class Observer:
     _phase: tuple[int, EpochPhase, str | None] | None = None
     _phase_since_ms: int = 0
     _progress_ms: int = 0
+    """The time of the last sign of progress in the current phase, from which its timeout counts."""
     _progress_key: object = None
     _candidate_states: set[str] = field(default_factory=set)
     _candidate_replay_lsn: int = 0
@@ -224,6 +249,7 @@ class Observer:
         return self.ladder.observe(o, replace(poll.repair_evidence, lacks_stream=self._lacks_stream))
 
     def _validate_cluster_state(self, poll: PollResult) -> ClusterStateProblem | None:
+        """Return why the cluster state or the policy cannot be trusted, or None. Remember a valid state's version."""
         problem = _check_cluster_state(poll, self._newest_state_version)
         saved = poll.persistent_state
         seen = self._membership or (saved.membership if saved else None)
@@ -312,6 +338,7 @@ class Observer:
             self._settled_lsn = poll.server.position.lsn if poll.server.position else None
 
     def _track_phase(self, poll: PollResult) -> None:
+        """Record when the epoch's phase began, and when an election, promotion or switchover last made progress."""
         if self._is_paused and not poll.policy.paused:
             self._pause_ended_ms = poll.now_ms
             self.local_wal_end = None  # the operator may have replaced the files
@@ -356,6 +383,7 @@ class Observer:
         return is_possible and any(epoch < state.epoch for epoch in poll.proxy_epochs.values())
 
     def _find_region_upstream(self, poll: PollResult) -> Upstream | None:
+        """Return the server from which this node of a standby region must stream; None in any other cluster."""
         state = poll.cluster_state
         if state is None or state.region is None or state.relay is None:
             return None
@@ -408,6 +436,7 @@ class Observer:
         return peer is not None and peer.responded_ms is not None and now_ms - peer.responded_ms <= fresh_ms
 
     def _assess_leader_health(self, poll: PollResult, member: Member | None) -> HealthStatus | None:
+        """Return this voter's assessment of the primary or candidate, which is its vote; None if there is neither."""
         leader = find_leader_or_candidate(poll.cluster_state)
         if leader is None or poll.cluster_state is None:
             return None
@@ -451,6 +480,7 @@ class Observer:
         return any_standby_has_free_space(health.get(leader.node), others, self.thresholds)
 
     def _add_onset_times(self, o: Observation) -> Observation:
+        """Add the times since which the primary has been suspected, and since which a candidate has existed."""
         if o.cluster_state is not None:
             if is_leader_suspected(o, o.cluster_state) or self._is_failover_stalled(o):
                 self._suspected_since_ms = self._suspected_since_ms or o.now_ms
@@ -473,6 +503,7 @@ class Observer:
 
 
 def find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | None:
+    """Return the candidate during a promotion, and otherwise the serving primary, if there is one."""
     if cluster_state is None:
         return None
     return cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
@@ -496,6 +527,7 @@ def _shutdown_progress(poll: PollResult) -> str | None:
 
 
 def _candidate_progress(poll: PollResult) -> tuple[str, Lsn | None] | None:
+    """Return the candidate's state and replay LSN, or None outside a promotion."""
     state = poll.cluster_state
     if state is None or state.phase is not EpochPhase.PROMOTING or state.candidate is None:
         return None

@@ -1,4 +1,8 @@
-"""Operator requests that an agent executes: switchover, policy changes, failover approval, ramp and quarantine."""
+"""Operator requests that an agent executes: switchover, policy changes, failover approval, ramp and quarantine.
+
+A request that changes roles or members only records the change in the cluster state. The HA loops then carry it out, so
+it does not depend on the command that sent it.
+"""
 
 import asyncio
 import json
@@ -94,7 +98,10 @@ class ControlledServer(Protocol):
 
 
 class ClusterControl:
-    """The request handlers. Each returns whether it succeeded, and a message for the operator."""
+    """The handlers of operator requests, and the queries of the cached cluster state that they share with services.
+
+    A handler returns whether the request was accepted, and a message for the operator. A refusal is not an exception.
+    """
 
     def __init__(
         self,
@@ -178,7 +185,11 @@ class ClusterControl:
         """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby, after a drain.
 
         ``force`` accepts the loss of the contents of unlogged tables, and ``lose_slots`` that of logical slots.
-        With ``region``, only ``accepted_slots`` may be lost. ``upgrade_to`` makes a restart a major upgrade.
+        With ``region``, only ``accepted_slots`` may be lost. ``select_target`` replaces the choice of the target: it
+        returns a node or None, and the reason. If it selects this node and there is no ``region``, the primary is
+        restarted in place, which ``upgrade_to`` makes an upgrade to that major version.
+
+        The call returns once the switchover is recorded in the cluster state, and not when it is complete.
         """
         select_target = select_target or self._select_rehearsed_target
         o = self._last_observation()
@@ -322,7 +333,10 @@ class ClusterControl:
         return select_rehearsed_target(o, to, self._build_report().rehearsals, proxies)
 
     def select_shutdown_target(self, o: Observation, to: str | None) -> tuple[str | None, str]:
-        """Prefer a target that has passed its rehearsals. Any other is still better than the failover after a stop."""
+        """Select the target of the switchover that precedes a stop of the agent, and give the reason.
+
+        A standby that has passed its rehearsals is preferred. Any other is still better than the failover after a stop.
+        """
         target, message = self._select_rehearsed_target(o, to)
         if target is None and (to is None or self._select_rehearsed_target(o, None)[0] is None):
             return select_switchover_target(o, to)

@@ -1,4 +1,8 @@
-"""Evidence for failure detection: the peers' reports, and SQL probes of the primary."""
+"""Evidence for failure detection: the peers' reports, and SQL probes of the primary.
+
+Both collectors run in the background, and keep their latest results in memory, so the HA loop never waits for a peer.
+They judge nothing: `holdfast.ha.failure_detection` does. `holdfast.agent.probes` has their network clients.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +26,11 @@ from holdfast.system.clock import monotonic_ms
 
 
 class PeerMonitor:
-    """The poller of all other agents, which runs every heartbeat interval and on demand."""
+    """The poller of all other voters, which runs every heartbeat interval and on demand.
+
+    A peer's report contains its vote. ``records`` returns the voters' addresses by name, and ``on_update`` is called
+    after each poll, also after a failed one.
+    """
 
     def __init__(
         self,
@@ -41,7 +49,9 @@ class PeerMonitor:
         self._host_checks: dict[str, asyncio.Task[None]] = {}
         self._has_voted = False
         self.states: dict[str, PeerState] = {}
+        """By name, each peer's last report and the times of the last contacts. A failed poll keeps the report."""
         self.build_announcement: Callable[[NodeReport], MemberAnnouncement | None] = lambda _: None
+        """Returns the announcement to send to the peer that gave a report, if any (`holdfast.ha.growth`)."""
         self.fast_polling = False
         """True to poll at the loop interval: the primary is unhealthy, and any delay prolongs the outage."""
 
@@ -91,6 +101,7 @@ class PeerMonitor:
         self._poll_tasks.pop(name, None)
 
     async def run(self) -> None:
+        """Poll until cancelled. In an idle cluster, every second round omits the peers that are not the primary."""
         for is_optional in itertools.cycle((False, True)):
             # A report stays fresh for two intervals, and only the primary's is evidence of a failure.
             others = [n for n, p in self.states.items() if p.report and p.report.status is not ServerStatus.PRIMARY]
@@ -99,7 +110,7 @@ class PeerMonitor:
             await schedule.delay(interval_ms / 1000)
 
     async def request_lease_grants(self, voters: Collection[str], leader: Member, epoch: int) -> bool:
-        """Return whether every other voter grants this leader a lease."""
+        """Return whether every other voter grants this leader a lease. A voter without a known address does not."""
         records = [self._records().get(name) for name in voters if name != self._node]
         known = [r for r in records if r is not None]
         granted = await asyncio.gather(*(self._client.request_lease_grant(r.api_url, leader, epoch) for r in known))
@@ -159,12 +170,14 @@ class PrimaryProbe:
         self._attempts: list[asyncio.Task[None]] = []
         self.target: Member | None = None
         self.result = SqlProbeState()
+        """The evidence about ``target``. It is reset when the target changes."""
         self.slowdown = 1
         """Factor for the timeouts, from the latest observation."""
         self.has_clients = True
         """False if no client would notice that logins hang."""
 
     def probe_now(self) -> None:
+        """Start the next probe without delay, with a new connection even if the cluster is idle."""
         self._wake.set()
 
     async def run(self, find_leader: Callable[[], NodeRecord | None], on_update: Callable[[], None]) -> None:

@@ -91,6 +91,7 @@ class PersistentStateStore(ABC):
             await self.save(replace(self.current, epoch=epoch, generation=generation, membership=membership))
 
     async def set_incarnation(self, incarnation: str | None, *, replaces: str | None = None) -> None:
+        """Store the data directory's incarnation. Give ``replaces`` before a rewind, and omit it when that ends."""
         state = self.current
         if state is not None and (state.incarnation != incarnation or state.replaced_incarnation != replaces):
             await self.save(replace(state, incarnation=incarnation, replaced_incarnation=replaces))

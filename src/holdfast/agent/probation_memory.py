@@ -30,7 +30,10 @@ SELECT pid, backend_start::text, query_start::text, query, pg_size_bytes(current
 
 @dataclass(frozen=True, slots=True)
 class ProbationMemoryLimiter:
-    """The service that terminates local backends that exceed the limit, and marks their query as refused."""
+    """The service that terminates local backends that exceed the limit, and marks their query as refused.
+
+    A quarantined query is *on probation* while the proxies admit one execution of it at a time.
+    """
 
     agent: AgentContext
     instance: Instance

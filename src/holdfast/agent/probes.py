@@ -95,7 +95,11 @@ class SessionProbe(Protocol):
 
 
 class HttpPeerClient:
-    """A `PeerClient` with one HTTP connection pool. ``on_peer_clock`` receives the timestamp of each response."""
+    """A `PeerClient` with one HTTP connection pool. ``on_peer_clock`` receives the timestamp of each response.
+
+    Reports are requested over a WebSocket that stays open for each peer, here called a stream. If there is none, they
+    are requested with ``GET /node``.
+    """
 
     def __init__(
         self,
@@ -176,7 +180,7 @@ class HttpPeerClient:
         return None
 
     async def _read_page(self, api_url: str, url: str) -> bytes:
-        """Request the public report, which a peer also serves if it is release 0.3 or has another token."""
+        """Request ``GET /node``, which a peer also serves if it is release 0.3 or has another token."""
         async with self._get_session().get(url) as response:
             if mismatch := describe_version_mismatch(api_url, response.status, response.headers):
                 self._log_limit.write(log.error, "peer.incompatible", error=mismatch)
@@ -364,6 +368,7 @@ class SqlProbe:
         )
 
     async def _try_login(self, record: NodeRecord) -> bool:
+        """Return whether the server has answered a login, even by rejecting it, unless it is still starting."""
         connection: psycopg.AsyncConnection[tuple[object, ...]] | None = None
         try:
             connection = await self._log_in(record)
@@ -389,6 +394,7 @@ class SqlProbe:
 
 
 async def _find_unwritable_reason(connection: psycopg.AsyncConnection[tuple[object, ...]]) -> str | None:
+    """Return why the server acknowledges no commit, as the end of a sentence about it; None if it can."""
     cursor = await connection.execute("SHOW synchronous_standby_names")
     if connection.info.parameter_status("in_hot_standby") == "on":
         return "runs as a standby"

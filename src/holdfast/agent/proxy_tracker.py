@@ -19,7 +19,7 @@ def find_last_contact_ms(o: Observation, last_receive_ms: int) -> int:
 
 
 class ProxyTracker:
-    """The proxies whose read leases have expired. One that stops in order withdraws its address, and does not count."""
+    """The proxies whose read leases have expired. One that stops cleanly withdraws its address, and does not count."""
 
     def __init__(self) -> None:
         self._running: dict[str, ProxyRecord] = {}

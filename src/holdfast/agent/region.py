@@ -83,7 +83,7 @@ class RegionMonitor:
         self._update_published()
 
     def is_hold_pending(self) -> bool:
-        """Return whether the other region responds, but its proxies have not been told of this one's switchover."""
+        """Return whether the other region responds, but has yet to tell its proxies of this region's switchover."""
         reports = () if self.view is None else self.view.reports.values()
         return bool(reports) and not any(report.holds_clients for report in reports)
 

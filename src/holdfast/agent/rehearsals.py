@@ -1,4 +1,7 @@
-"""The rehearsals of an agent or a witness."""
+"""The rehearsals of an agent or a witness: periodic trials of what a failover or a restart will need.
+
+`holdfast.api.rehearsal` has the scheduler, and the rehearsals that proxies make too.
+"""
 
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace

@@ -95,6 +95,7 @@ class RepairMonitor:
     def collect_evidence(
         self, server: ServerView, health: NodeHealth, build_report: Callable[[], NodeReport]
     ) -> RepairEvidence:
+        """Return the input of the ladder for this iteration. This performs no I/O."""
         is_stopped = server.status is ServerStatus.STOPPED
         if server.status is ServerStatus.ABSENT or (is_stopped and self._ladder.step is not None):
             self.logins.reset()

@@ -46,6 +46,7 @@ def build_node_report(
     isolated: str | None = None,
     findings: tuple[Finding, ...] = (),
 ) -> NodeReport:
+    """Return the report that peers and commands read. ``isolated`` is `NodeIsolation.description`."""
     server = o.server if o is not None else ABSENT_SERVER
     local_wal_end = o.stopped_end_of_wal if o is not None else None
     return NodeReport(

@@ -28,10 +28,14 @@ class RestartHandler:
         """The postmaster's PID, once for each request that is draining it."""
 
     def is_draining(self) -> bool:
+        """Return whether the running server is being drained for a restart, or is marked for one."""
         return self._instance.postmaster_pid in (*self._draining_pids, self._instance.restart_pid)
 
     async def request(self, role: str | None, drain: DrainOptions = DEFAULT_DRAIN) -> tuple[bool, str]:
-        """Restart the server if it has ``role``. With None, only check that it would start again."""
+        """Have the server restarted if ``role`` is its role, "primary" or "standby". Return success and a message.
+
+        With None, only check that it would start again, which raises `HoldfastError` if its configuration is invalid.
+        """
         if role is None:
             await self._check_configuration()
         o = self._agent.observation

@@ -47,9 +47,10 @@ log = structlog.get_logger(__name__)
 async def run_node(
     settings: NodeSettings, dcs: Dcs, read_settings: Callable[[], NodeSettings] | None = None, *, bootstrap: bool
 ) -> bool:
-    """Run a node's agent; return whether to re-execute the process. Raises ConfigurationError and HostEnvironmentError.
+    """Run a node's agent, and return whether the process must be re-executed.
 
-    ``bootstrap`` allows this node to create the cluster if none exists.
+    ``bootstrap`` allows this node to create the cluster if none exists. ``read_settings`` reads the configuration file
+    again. Raises `ConfigurationError` and `HostEnvironmentError`.
     """
     token = Tokens.from_file(settings.api.token_file, "api.token_file")
     features = import_parts("agent")

@@ -27,7 +27,7 @@ class SidecarTokens:
         return (sidecar.token for sidecar in self._file.get())
 
     def list_scopes(self) -> dict[str, str]:
-        """Return the scope of each token."""
+        """Return, by token, the scope that the sidecar has in its DCS keys."""
         return {sidecar.token: build_scope(sidecar.name) for sidecar in self._file.get()}
 
     def may_restrict(self, keys: DcsKeys, key: str, role: str) -> bool:

@@ -75,6 +75,7 @@ class SlotManager:
             log.warning("slots.failed", error=str(error))
 
     async def run(self) -> None:
+        """Until cancelled, end stale WAL senders, restore missing slots, and advance the slots of a standby."""
         while True:
             await pacing.pause(self._timeouts.heartbeat_interval_ms)
             o = self._last_observation()

@@ -1,4 +1,4 @@
-"""The checks of a node's directories before its agent starts."""
+"""The checks of a node's directories before its agent starts, and the creation of its `Server`."""
 
 import asyncio
 import os

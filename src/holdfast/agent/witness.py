@@ -1,4 +1,7 @@
-"""The witness: a voter without PostgreSQL that takes part in failure detection and coordinates failovers."""
+"""The witness: a voter without PostgreSQL that takes part in failure detection and coordinates failovers.
+
+Its loop is a reduced `holdfast.agent.ha_loop`: it calls `coordinate` but not `decide`, and stores nothing on disk.
+"""
 
 import asyncio
 import contextlib

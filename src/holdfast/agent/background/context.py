@@ -184,9 +184,9 @@ class BackgroundContext:
         return cast(T, self.state.shared[kind])
 
     def replace_findings(self, check: str, findings: Iterable[Finding]) -> None:
-        """Replace the findings of ``check`` in the node's report. Only a change wakes the agent."""
+        """Replace the findings of ``check`` in the node's report, as `HealthFindings.replace` does."""
         current = tuple(findings)
-        if self._findings.get(check) != current:
+        if self._findings.get(check) != current:  # only a change wakes the agent
             self._findings[check] = current
             self._stream.send(ReplaceFindings(check, current))
 

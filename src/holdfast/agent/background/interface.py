@@ -47,6 +47,7 @@ class Role:
     is_upstream: bool = False
     """True on the primary, and on the relay of a standby region."""
     is_unused: bool = False
+    """True while the cluster is idle and has no clients."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)

@@ -78,6 +78,7 @@ class Firewall:
 
 
 def name_table(cluster: str, node: str) -> str:
+    """Return the address family and the name of the node's table, as nft(8) takes them."""
     return f"inet holdfast_{cluster.replace('-', '_')}_{node}"
 
 
@@ -92,6 +93,7 @@ async def replace_table(table: str, rules: FirewallRules | None, timeout_s: floa
 
 
 def build_commands(table: str, rules: FirewallRules | None) -> str:
+    """Return the nft(8) commands that replace ``table``, or remove it if ``rules`` is None."""
     removal = f"add table {table}; delete table {table}"
     if rules is None:
         return removal

@@ -1,4 +1,10 @@
-"""The leader lease, which a primary needs for asynchronous replication (docs/concepts/fencing.md)."""
+"""The leader lease, which a primary needs for asynchronous replication (docs/concepts/fencing.md).
+
+The primary renews the lease in the DCS. If the DCS does not respond, it asks every other voter for a *grant* instead: a
+promise to join no election for a time. `LeaseKeeper` is the primary's side of this, and `LeaseGrant` a voter's. Each
+renewal arms the lease watchdog, a separate process that kills PostgreSQL at the deadline even if the agent has died. It
+is unrelated to the kernel watchdog. Deadlines are milliseconds on the monotonic clock.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -45,7 +51,7 @@ class LeaseGrant:
         self._was_outside_cluster = False
 
     def grant(self, duration_ms: int) -> None:
-        """Extend the grant by ``duration_ms`` from now, or by the local ``leader_lease_ms`` if that is longer."""
+        """Make the grant last at least ``duration_ms`` from now, and at least the local ``leader_lease_ms``."""
         until_ms = monotonic_ms() + max(duration_ms, self._timeouts.leader_lease_ms)
         self._granted_until_ms = max(self._granted_until_ms, until_ms)
 
@@ -127,7 +133,7 @@ class LeaseKeeper:
         self._is_needed = False
 
     def on_server_started(self) -> None:
-        """Discard the lease record, because the watchdog is not yet armed for the new postmaster."""
+        """Forget the lease that was held, because the watchdog is not yet armed for the new postmaster."""
         self._current_holder = self._expires_at_ms = self._inherited_lease = None
         self._wake.set()
 
@@ -138,7 +144,10 @@ class LeaseKeeper:
         self.set_desired_holder(holder)
 
     async def prolong(self) -> bool:
-        """Renew for `agent_restart_lease_ms` until `end_prolongation`; return False if a held lease stays short."""
+        """Make renewals last ``agent_restart_lease_ms`` until `end_prolongation`, and wait for the first such one.
+
+        Return False if the lease is needed, but no such renewal has succeeded within ``leader_lease_ms``.
+        """
         self._duration_ms = max(self._timeouts.leader_lease_ms, self._timeouts.agent_restart_lease_ms)
         wait = Wait.fixed(self._timeouts.leader_lease_ms / 1000, poll_s=self._timeouts.busy_loop_interval_ms / 1000)
         self._wake.set()
@@ -151,6 +160,7 @@ class LeaseKeeper:
         self._duration_ms = self._timeouts.leader_lease_ms
 
     async def run(self) -> None:
+        """Renew the lease every heartbeat interval, or disarm the watchdog after `release`, until cancelled."""
         started_ms = monotonic_ms()
         while True:
             try:  # a slow renewal has used part of the lease, so the interval counts from its start
@@ -176,6 +186,7 @@ class LeaseKeeper:
         await self._server.disarm_watchdog()
 
     async def _extend(self, holder: LeaseHolder) -> None:
+        """Try to renew the lease and arm the watchdog. After a failure, the previous deadline stands."""
         if self.expires_at_ms(*_holder_key(holder)) is None:
             try:  # on a busy host, starting a process would use up the first lease
                 await self._server.start_watchdog()
@@ -238,6 +249,7 @@ class LeaseKeeper:
         return until_ms if await self._renew(holder, duration_ms) else None
 
     async def _renew(self, holder: LeaseHolder, duration_ms: int) -> bool:
+        """Write the lease record by compare-and-swap, and return whether that has succeeded."""
         record = self._dcs_cache.lease
         revision = self._dcs_cache.lease_revision
         if not may_acquire_lease(record, holder.epoch):

@@ -121,6 +121,7 @@ class Watchdog:
         self._in_startup_grace = False
 
     def on_iteration_done(self) -> None:
+        """Note that the HA loop runs. Without such calls, the timer is no longer restarted."""
         self._last_iteration_ms = monotonic_ms()
         self._cpu_wait_ms = 0.0
 
