@@ -23,7 +23,11 @@ class AnswerLog:
         self._truncated_epochs: set[int] = set()
 
     async def record(self, current_epoch: int, commit_epoch: int, keys: Iterable[str]) -> None:
-        """Store the `build_answer_key` values of transactions of an ended epoch. Raises `DcsUnavailableError`."""
+        """Record that a lookup in ``current_epoch`` has found transactions of the ended ``commit_epoch`` absent.
+
+        ``keys`` are their `build_answer_key` values. Beyond the limits, one event says that the list is incomplete.
+        Raises `DcsUnavailableError`.
+        """
         if current_epoch != self._epoch:
             self._epoch = current_epoch
             self._event_count = 0

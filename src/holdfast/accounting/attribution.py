@@ -65,4 +65,5 @@ def _parse_transaction(entry: JsonValue, source: str) -> InterruptedTransaction 
 
 
 def filter_in_doubt(transactions: Sequence[InterruptedTransaction]) -> tuple[InterruptedTransaction, ...]:
+    """Return the transactions whose clients were told that the outcome is unknown."""
     return tuple(transaction for transaction in transactions if transaction.outcome is InterruptedOutcome.UNKNOWN)

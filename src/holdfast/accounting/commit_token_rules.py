@@ -55,7 +55,8 @@ class TokenScan:
 class TokenEvidence:
     """Evidence from the primary of ``current_epoch``. ``scans`` is keyed by epoch.
 
-    ``running_pids`` must be read before ``is_confirmed`` is determined and before the WAL is scanned.
+    ``running_pids`` are the queried backends that still run, and ``is_confirmed`` is true if the quorum has confirmed
+    the WAL. ``running_pids`` must be read before ``is_confirmed`` is determined and before the WAL is scanned.
     """
 
     current_epoch: int
@@ -83,6 +84,7 @@ def plan_token_scan(
 
 
 def decide_token(query: TokenQuery, evidence: TokenEvidence) -> TokenResult:
+    """Return the outcome of one tracked commit, with the rule of `TOKEN_RULES` that has decided it."""
     if query.epoch > evidence.current_epoch:
         return _build_answer(query, "token.early")
     is_current_epoch = query.epoch == evidence.current_epoch

@@ -1,4 +1,8 @@
-"""Proof, from the event log and the lost transaction reports, that no acknowledged commit was lost."""
+"""Proof, from the event log and the lost transaction reports, that no acknowledged commit was lost.
+
+A *lost transaction report* lists the transactions in the WAL that a node had beyond the divergence point. Start reading
+at `assess_losses`. A missing event or report is a doubt, and never proof.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -127,7 +131,10 @@ def remove_duplicates(reports: Sequence[LostTransactionReport]) -> list[LostTran
 def list_omissions(
     selected: Sequence[LostTransactionReport], reports: Sequence[LostTransactionReport], unreachable: Sequence[str]
 ) -> list[str]:
-    """Return what the rows of ``selected``, which are ``reports`` of one failover without duplicates, leave out."""
+    """Describe what the salvaged rows of ``selected`` leave out.
+
+    ``selected`` are reports of one failover, at least one and without duplicates. ``reports`` are all reports.
+    """
     related = [a for a in reports if a.divergence_lsn == selected[0].divergence_lsn]
     notes = [note for a in selected if a.salvage for note in a.salvage.notes]
     notes += [f"the WAL of {a.member.node} was not read completely: {a.read_error}" for a in related if a.read_error]
@@ -158,8 +165,9 @@ def assess_losses(
 ) -> LossAssessment:
     """Assess whether acknowledged commits were lost.
 
-    ``epoch`` is the current epoch, or None if unknown. ``only_epochs`` restricts the assessment to the failovers that
-    opened those epochs.
+    ``events`` is the entire event log, and ``unreachable`` names the nodes whose reports are missing. ``epoch`` is the
+    current epoch, or None if unknown. ``only_epochs`` restricts the assessment to the failovers that opened those
+    epochs.
     """
     if epoch is None:
         return LossAssessment(False, ("the event log is unavailable: the DCS is unreachable or has no cluster state",))
@@ -236,7 +244,7 @@ def find_durability_exceptions(events: Sequence[Event], epochs: Collection[int])
 def find_unexamined_wal(
     events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
 ) -> list[str]:
-    """Describe each accounting step that was skipped, has failed or is pending for the epochs given."""
+    """Describe each of ``epochs`` whose former primary may have divergent WAL that has not been examined."""
     quorums_by_epoch = get_quorums_by_epoch(events)
     examined = _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events)
     examined |= _find_first_epochs(events)

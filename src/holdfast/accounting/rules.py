@@ -1,7 +1,9 @@
 """Outcome of a transaction identified by XID and epoch.
 
 After a failover, the new primary reuses the XIDs that the old one assigned after the divergence point. For those,
-``pg_xact_status`` describes a different transaction (docs/client/outcomes.md).
+``pg_xact_status`` describes a different transaction (docs/client/outcomes.md). The first XID of each epoch
+(`EpochStart`) tells the two cases apart. For an XID that was assigned after the divergence point, the outcome rests on
+what is known of the former primary's WAL, usually from its lost transaction report.
 """
 
 from collections.abc import Mapping, Sequence
@@ -84,7 +86,9 @@ class OutcomeEvidence:
     status: XactStatus
     is_confirmed: bool
     epoch_starts: tuple[EpochStart, ...]
+    """The first XID of each epoch, as far as the primary has a record of it."""
     history: TimelineHistory
+    """The timeline history of ``current_epoch``."""
     lost_reports: tuple[LostTransactionReport, ...] = ()
     unreachable: tuple[str, ...] = ()
     events: tuple[Event, ...] = ()
@@ -120,9 +124,9 @@ def check_epoch(epoch: int, current_epoch: int) -> None:
 
 
 def prove_no_unlisted_commits(epoch: int, evidence: OutcomeEvidence) -> tuple[str | None, tuple[str, ...]]:
-    """Prove that all client commits of an earlier epoch after the divergence point are in the reports.
+    """Look for proof that the ended ``epoch`` acknowledged no commit that both the primary and the reports lack.
 
-    Returns (proof, ()) or (None, descriptions of the missing evidence).
+    Return the proof as a sentence and an empty tuple, or else None and descriptions of the missing evidence.
     """
     resolver = _OutcomeResolver(FIRST_NORMAL_XID, evidence)
     proof = resolver._prove_wal_examined(epoch) or (

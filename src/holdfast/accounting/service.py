@@ -72,6 +72,7 @@ class OutcomeService:
         self._confirm_task: asyncio.Task[None] | None = None
 
     async def resolve_xid(self, xid: int, epoch: int | None) -> outcome.OutcomeResult:
+        """Return the outcome of the 64-bit ``xid``. ``epoch`` is the one in which it ran, if the caller knows that."""
         async with self._lock:
             evidence = await self._collect_evidence(xid)
             result = decide_outcome(xid, epoch, evidence)
