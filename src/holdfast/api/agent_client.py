@@ -210,7 +210,7 @@ class AgentClient:
         return AgentReply(status, bool(payload.get("ok")), str(payload.get("message")))
 
     async def get[T](self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
-        """Return the parsed response of a route whose type is defined in a higher layer."""
+        """Return the body of ``GET path`` as ``parse`` converts it, for a route that has no method of its own."""
         return await self._get(path, parse, timeout_ms)
 
     async def call[T](

@@ -149,6 +149,7 @@ class ClusterClient:
         return topology
 
     def dcs(self) -> Dcs:
+        """Return the client of the DCS, which is created on first use."""
         if self._dcs is None:
             from holdfast.dcs.etcd import EtcdDcs
 
@@ -241,6 +242,7 @@ class ClusterClient:
 
     @property
     def auth_headers(self) -> dict[str, str]:
+        """The header with the first token in ``api.token_file``, which is read at each access."""
         token = read_secret(self.settings.api.token_file).partition("\n")[0].strip()
         return {"Authorization": f"Bearer {token}"}
 
@@ -267,6 +269,7 @@ class ClusterClient:
             raise HostEnvironmentError(f"could not write {target}: {error.strerror}") from error
 
     async def read_cluster_state(self) -> ClusterState | None:
+        """Return the cluster state, or None if the DCS has none."""
         entry = await self.dcs().get(self._keys.cluster_state)
         return ClusterState.from_json(entry.value) if entry else None
 
@@ -275,6 +278,7 @@ class ClusterClient:
         return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
 
     async def read_lease(self) -> LeaseRecord | None:
+        """Return the record of the leader lease, or None if there is none. The lease may have expired."""
         entry = await self.dcs().get(self._keys.lease)
         return None if entry is None else LeaseRecord.from_json(entry.value)
 
@@ -449,4 +453,5 @@ class ClusterClient:
         )
 
     def format_log_hint(self) -> str:
+        """Return the end of an error message that tells the operator where the logs are."""
         return "see the agent and proxy logs"

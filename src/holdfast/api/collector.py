@@ -1,5 +1,7 @@
 """Collectors, which run the commands' operations for an agent or a witness, outside the process of its HA loop.
 
+The web console and the scheduled checks use them. Each operation that can be requested is a `Section`.
+
 The background process uses `LocalCollector`, and `Collector` starts a program. The first line of that program's input
 holds the `ClientSettings`. Each further line is ``KEY TOPOLOGY``, and is answered, in any order, by ``KEY ok DATA`` or
 ``KEY error MESSAGE``. All values are JSON. The program exits at the end of its input.

@@ -1,4 +1,7 @@
-"""Requests for the inventory of a node's server. They raise `HoldfastError`."""
+"""Requests for the inventory of a node's server. They raise `HoldfastError`.
+
+The inventory lists the objects that procedures treat specially, such as extensions, tablespaces and unlogged tables.
+"""
 
 import json
 from collections.abc import Mapping

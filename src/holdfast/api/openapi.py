@@ -40,10 +40,12 @@ class RequestResult:
 
 
 def describe_request(summary: str) -> Operation:
+    """Return the description of an operator request, whose body is a JSON object."""
     return Operation(summary, request=dict[str, Any], response=RequestResult)
 
 
 def describe_download(summary: str) -> Operation:
+    """Return the description of a route that sends a file."""
     return Operation(summary, {"name": "Relative path of the file."}, media_type="application/octet-stream")
 
 

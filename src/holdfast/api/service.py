@@ -56,7 +56,7 @@ class AgentContext(Protocol):
         """Return whether this node is the primary and acknowledges commits."""
 
     def serves_reads(self) -> bool:
-        """Return whether this node is a standby that streams from the primary."""
+        """Return whether this node is a standby that may serve reads. In a standby region, it need not stream."""
 
     def enforces_limits(self) -> bool:
         """Return whether traffic class limits apply on this node. They do not during a failover."""
@@ -166,6 +166,7 @@ def _open_below(root: Path, name: str) -> BinaryIO:
 
 
 def identify_requester(request: web.Request) -> Requester:
+    """Return the sender of a request, for audit events. The user's name is only what the sender claims."""
     return FORWARDED_REQUESTER.get() or Requester(
         _sanitize_header(request, USER_HEADER) or "an unknown user",
         request.remote or "an unknown address",

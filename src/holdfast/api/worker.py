@@ -44,6 +44,7 @@ def get_method_types(method: Callable[..., Any]) -> MethodTypes:
 
 
 def encode_error(error: HoldfastError) -> dict[str, Any]:
+    """Return the answer from which the command raises the same error. Its attributes must be JSON values."""
     return {"error": type(error).__name__, "message": str(error), "attributes": vars(error)}
 
 

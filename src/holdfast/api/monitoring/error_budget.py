@@ -64,6 +64,7 @@ class RequestDifferences:
         self._previous: dict[tuple[str, str], list[int]] = {}
 
     def take(self, latency: Mapping[str, Any], excluded_classes: Collection[str]) -> RequestCounts:
+        """Return the requests since the previous call, without those of ``excluded_classes``."""
         bounds_us = [0, *(round(bound_s * 1e6) for bound_s in latency["bounds_s"])]
         parts = []
         for port, classes in latency["ports"].items():

@@ -96,8 +96,9 @@ class Drain:
         default_timeout_s: float,
         check: Callable[[bool], None] = lambda is_waiting: None,
     ) -> None:
-        """Start the time for long work.
+        """Start the time for which `wait_for_long_work` may wait.
 
+        ``default_timeout_s`` limits the hold unless ``options`` do; work that is older than that limit is *long*.
         ``check`` is called at each sample, with True once there has been slow work, and raises to end the drain.
         """
         self._server = server

@@ -35,6 +35,7 @@ LEFT_BY_FORGETTING: Final = {
         "see `holdfast config history`."
     ),
 }
+"""By kind, what the operator must know after the record of a procedure was removed without undoing it."""
 
 
 def excludes_runner(own: RunnerRecord, other: RunnerRecord) -> bool:
@@ -48,6 +49,7 @@ def excludes_procedure(own: ProcedureKind, unfinished: ProcedureKind) -> bool:
 
 
 def build_status(record: ProcedureRecord, runners: Iterable[RunnerRecord]) -> ProcedureStatus:
+    """Return the status of a procedure. ``runners`` are the claims of all commands that are running."""
     operator = next((r.operator for r in runners if (r.kind, r.name) == (record.kind, record.name)), None)
     if operator is not None:
         state = ProcedureState.RUNNING

@@ -159,13 +159,14 @@ class Procedure:
         await self.update(data=self.data | data)
 
     async def report(self, detail: str) -> None:
-        """Show the progress within a step, such as a row count. Frequent calls are ignored."""
+        """Show the progress within a step, such as a row count, at most once per ``report_interval_ms``."""
         if time.monotonic() >= self._report_at_s:
             self._report_at_s = time.monotonic() + _TIMEOUTS.report_interval_ms / 1000
             self.progress(detail)
             await self._try_update(detail=detail)
 
     async def plan(self, steps: Sequence[ProcedureStep]) -> list[PlannedStep]:
+        """Return the steps as ``--dry-run`` shows them, without executing any."""
         return [PlannedStep(s.name, s.description, await self._is_done(s), s.is_irreversible) for s in steps]
 
     async def run(self, steps: Sequence[ProcedureStep]) -> None:
