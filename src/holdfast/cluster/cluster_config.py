@@ -182,4 +182,5 @@ async def wait_until_applied(cluster: ClusterClient, config: ClusterConfig) -> N
 
 
 def has_applied(status: NodeConfigStatus, config: ClusterConfig) -> bool:
+    """Return whether the node has applied ``config`` or a later configuration."""
     return status.is_applied and status.config.changed_at_ms >= config.changed_at_ms

@@ -1,4 +1,8 @@
-"""Observation of a cluster's declared components, and removal of a proxy from them."""
+"""Observation of a cluster's declared components, and removal of a proxy from them.
+
+A component is an agent, a witness, a member of etcd, a proxy or the service of the virtual address. It is *declared* if
+the cluster expects it, whether or not it runs. `holdfast.ha.components` assesses the observations.
+"""
 
 import asyncio
 import errno

@@ -32,7 +32,7 @@ from holdfast.ha.dcs_rebuild import (
 
 @dataclass(frozen=True, slots=True)
 class RebuildProposal:
-    """A rebuild plan, and the revision of the cluster state that it replaces."""
+    """A rebuild plan (``recovery``), and the revision of the cluster state that it replaces."""
 
     recovery: RebuildPlan
     revision: int

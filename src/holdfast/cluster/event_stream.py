@@ -17,7 +17,7 @@ from holdfast.system.tasks import cancel_and_wait
 
 
 async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
-    """Yield the existing events, then each batch of new ones, indefinitely. Invalid entries are skipped."""
+    """Yield the existing events, then batches of new ones, which may be empty. Invalid entries are skipped."""
     keys = DcsKeys(cluster.name)
     seen = set[str]()
     changes = cast("AsyncGenerator[WatchEvent]", cluster.dcs().watch(keys.prefix))

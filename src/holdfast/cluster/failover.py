@@ -60,7 +60,11 @@ async def propose_failover(
 
 
 async def apply_failover(cluster: ClusterClient, proposal: FailoverProposal, progress: Progress) -> ClusterState:
-    """Carry out the proposal, and return the cluster state once the primary accepts writes."""
+    """Carry out the proposal, and return the cluster state once the primary accepts writes.
+
+    The plan is made again first, because the cluster may have changed while the operator was reading it. If an election
+    promotes another node than the target, a switchover follows.
+    """
     if (local := proposal.surviving_member) is not None:
         await _restore_dcs(cluster, local, progress)
         confirmed = proposal

@@ -45,7 +45,11 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class FailoverHistory:
-    """One failover or switchover. Milestones are in milliseconds after ``began_at_ms``, or None if not reached."""
+    """One failover or switchover. Milestones are in milliseconds after ``began_at_ms``, or None if not reached.
+
+    ``began_at_ms`` is the Unix time of its first event. The milestones are the opening of the epoch, the choice of the
+    candidate, its promotion, the moment from which it accepts writes, and the return of the old primary as a standby.
+    """
 
     switchover: bool
     epoch: int

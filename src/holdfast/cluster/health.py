@@ -61,6 +61,7 @@ async def _diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport
 
 
 def group_by_cause(status: ClusterStatus, findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings, with those that another one explains moved into its ``consequences``."""
     upstream = status.primary or status.relay
     unused_upstream = None if any(node.streaming and node.name != upstream for node in status.nodes) else upstream
     return group_findings(findings, status.components, status.unreachable_hosts, unused_upstream, upstream)

@@ -119,6 +119,7 @@ class ClusterStatus:
     """The name of the cluster, or the directory of a local one."""
     running: bool
     supervised: bool
+    """True if processes that exit are restarted. Only a local cluster can lack its supervisor."""
     dcs_reachable: bool
     epoch: int | None
     phase: str | None
@@ -135,7 +136,9 @@ class ClusterStatus:
     """The reason why writes or a failover are blocked, with a hint for the operator."""
     tolerates_primary: bool
     tolerates_standbys: int
+    """The number of standbys that may fail without blocking writes."""
     tolerates: str
+    """A description of the failures that the cluster tolerates now."""
     proxies: tuple[ProxyRecord, ...]
     healthy: bool
     nodes: tuple[NodeStatus, ...]
@@ -194,6 +197,7 @@ class ClusterStatus:
         return [*self.problems, *others, *self.proxy_restrictions, *describe_mixed_versions(self.versions)]
 
     def to_dict(self) -> dict[str, Any]:
+        """Return the values for the JSON output, with those of the features at the top level."""
         values = asdict(self)
         feature_values: dict[str, Any] = values.pop("feature_values")
         return values | feature_values
@@ -205,7 +209,10 @@ StatusFormatter = Callable[[ClusterStatus], Iterable[str]]
 
 @dataclass(frozen=True, slots=True)
 class StatusPart:
-    """What a feature adds to ``holdfast status`` and ``holdfast check failover``: ``STATUS`` in its part ``status``."""
+    """What a feature adds to ``holdfast status`` and ``holdfast check failover``.
+
+    The feature defines it as ``STATUS`` in its module ``status``.
+    """
 
     readers: Mapping[str, StatusReader] = field(default_factory=dict)
     """By key of the JSON output, a function that is given the primary's report and returns a dataclass or JSON value.
@@ -219,7 +226,7 @@ class StatusPart:
     late_sections: Mapping[str, StatusFormatter] = field(default_factory=dict)
     """By heading, the lines below the policy."""
     diagnose: Callable[[ClusterClient], Awaitable[tuple[ClusterStatus, HealthReport]]] | None = None
-    """A replacement for `holdfast.cluster.health.read_health`, which at most one feature may have."""
+    """The source of the status and findings of `holdfast.cluster.health.read_health`. At most one feature has it."""
     health_notes: Sequence[Callable[[HealthReport], Iterable[str]]] = ()
     """The lines below the verdict on the health."""
     list_slots_at_risk: Callable[[ClusterClient], Awaitable[list[str]]] | None = None

@@ -1,4 +1,8 @@
-"""The story with which ``holdfast status`` and the console begin."""
+"""The story with which ``holdfast status`` and the console begin.
+
+A `Story` summarizes what has failed, how Holdfast has responded, whether data was lost, which further failures the
+cluster tolerates, and what the operator should do next.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence

@@ -113,12 +113,14 @@ async def schedule_switchover(
     lose_slots: bool = False,
     drain: DrainOptions = DEFAULT_DRAIN,
 ) -> str:
+    """Have the agents store a switchover for the time ``at``, and return their message. See `switch_over`."""
     _check_target(cluster, target)
     body = {"target": target, "at_ms": round(at.timestamp() * 1000)} | _select_true(force=force, lose_slots=lose_slots)
     return await _request_switchover(cluster, await _require_serving(cluster), body, drain)
 
 
 async def cancel_switchover(cluster: ClusterClient) -> str:
+    """Cancel the scheduled switchover, and return the agent's message. One that has begun is not affected."""
     return await send_request(cluster, "/switchover", {"cancel": True})
 
 
