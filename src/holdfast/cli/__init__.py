@@ -2,6 +2,14 @@
 
 Exit status: 0 success; 1 failed drill, unhealthy cluster or refused request; 2 invalid input or environment; 70
 internal error; 130 Ctrl-C; 143 SIGTERM.
+
+Read the package in this order:
+
+1. This module: the table of the core's commands, to which each feature adds its ``COMMANDS``.
+2. `cluster_lookup`, `output`, `layout` and `exit_status`: what all commands share.
+3. `switchover`: a typical command. Most other modules are likewise named after their command.
+4. `daemons`: the start of an agent, a witness and a proxy.
+5. `extension`, `local_clusters` and `trial`: the interfaces through which the lab and the features change commands.
 """
 
 import importlib

@@ -51,7 +51,8 @@ def run_with_cluster[T](
 ) -> T:
     """Discover the cluster that the command's `cluster_options` select, and run ``operation`` with a client for it.
 
-    With ``is_view``, it connects only to the cluster, and waits for a slow source only for a limited time.
+    ``is_view`` is for an operation that only displays the cluster, and connects to nothing else. Its wait for a slow
+    agent or proxy is then limited.
     Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed, or
     if the command is one of `PRIMARY_REGION_COMMANDS` and the other region has the primary.
     """

@@ -55,6 +55,7 @@ _requires_option = click.option(
 
 
 def load_settings[SettingsT: BaseModel](path: Path, settings_type: type[SettingsT]) -> SettingsT:
+    """Read a daemon's file, with the overrides in the environment. Raises `ConfigurationError`."""
     from holdfast.core.config.settings import parse_settings
 
     refuse_root(path)  # the settings name programs and files

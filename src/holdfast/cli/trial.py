@@ -1,4 +1,7 @@
-"""The part ``trial``, through which a feature tests a change of the configuration or a restart before it is made."""
+"""The interface through which a feature tests a change of the configuration, or a restart, before it is made.
+
+The feature provides the decorator ``add_options`` in its module ``trial``. A canary is such a test.
+"""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
