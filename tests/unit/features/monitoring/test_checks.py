@@ -127,7 +127,8 @@ async def test_brief_failed_run_is_repeated_without_the_first_delay(monkeypatch:
     monkeypatch.setattr(Collector, "request", request)
     monkeypatch.setattr(service, "FINDINGS_INTERVAL_S", 0)
     scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, lambda: False, Collector(Mock(), "unused"))
-    assert (await scheduler.read_results(refresh=True)).age_s is None
+    failed = await scheduler.read_results(refresh=True)
+    assert (failed.age_s, failed.is_running) == (None, False)
     task = asyncio.create_task(scheduler.run())
     try:
         await asyncio.wait_for(has_repeated.wait(), 20)
@@ -158,6 +159,8 @@ async def test_deferral_ends_when_the_checks_begin(monkeypatch: pytest.MonkeyPat
         is_paused.return_value = False
         assert "scheduled" in [await requests.get() for _ in range(10)]
         assert not (await scheduler.read_results(refresh=False)).findings
+        monkeypatch.setattr(service, "SCHEDULED_CHECKS_WAIT_S", 0)
+        assert (await scheduler.read_results(refresh=True)).is_running
     finally:
         task.cancel()
         await asyncio.wait([task])

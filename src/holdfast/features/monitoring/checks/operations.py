@@ -14,7 +14,7 @@ from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.health_report import HealthReport
 from holdfast.features.monitoring.checks.creation import EVENTS_MAX, explain_creation, may_be_new
 from holdfast.features.monitoring.checks.rules import describe_missing_results, is_incident, select_results
-from holdfast.features.monitoring.checks.types import SCHEDULED_CHECKS_PATH, STILL_RUNNING, ScheduledResults
+from holdfast.features.monitoring.checks.types import SCHEDULED_CHECKS_PATH, ScheduledResults
 from holdfast.features.monitoring.response.error_rules import escalate_overflows
 from holdfast.features.monitoring.response.operations import diagnose
 from holdfast.features.monitoring.timeouts import EVIDENCE_TIMEOUT_MS, SCHEDULED_CHECKS_WAIT_S
@@ -32,6 +32,11 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
 
     With ``refresh``, the primary's agent repeats the setup and tuning checks, unless an incident is under way.
     """
+    status, report, _ = await _collect(cluster, refresh=refresh)
+    return status, report
+
+
+async def _collect(cluster: ClusterClient, *, refresh: bool) -> tuple[ClusterStatus, HealthReport, ScheduledResults]:
     started_ms = 1000 * time.time()
     status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
     has_incident = status.wait_reason is not None or any(map(is_incident, current))
@@ -44,14 +49,18 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
             findings = explain_creation(status, findings, events, (started_ms, 1000 * time.time()))
     findings = group_by_cause(status, findings)
     losses = (*status.hosts, *status.zones)
-    return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s, losses)
+    report = HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s, losses)
+    return status, report, scheduled
 
 
 async def check_cluster(cluster: ClusterClient, progress: Callable[[str], None]) -> HealthReport:
     """Repeat all checks. The primary's first run is awaited longer, unless that would delay a serious finding."""
-    status, report = await collect_findings(cluster, refresh=True)
-    is_running = any(finding.message.endswith(STILL_RUNNING) for finding in report.findings)
-    if not is_running or report.scheduled_age_s is not None or any(finding.is_serious for finding in report.findings):
+    status, report, scheduled = await _collect(cluster, refresh=True)
+    if (
+        not scheduled.is_running
+        or scheduled.age_s is not None
+        or any(finding.is_serious for finding in report.findings)
+    ):
         return report
     progress(f"waiting up to {FIRST_CHECKS_WAIT_S:.0f} s for the first setup and tuning checks")
     wait = Wait.fixed(FIRST_CHECKS_WAIT_S, poll_s=_POLL_S)

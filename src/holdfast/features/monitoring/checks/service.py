@@ -26,7 +26,6 @@ from holdfast.features.monitoring import routes
 from holdfast.features.monitoring.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.features.monitoring.checks.rules import describe_missing_results, is_incident
 from holdfast.features.monitoring.checks.types import (
-    STILL_RUNNING,
     ScheduledResults,
 )
 from holdfast.features.monitoring.timeouts import SCHEDULED_CHECKS_TIMEOUT_S, SCHEDULED_CHECKS_WAIT_S
@@ -142,14 +141,17 @@ class CheckScheduler:
     async def read_results(self, *, refresh: bool) -> ScheduledResults:
         """Return the last results, with a finding if a due run is missing. Concurrent refreshes share one run."""
         problem = self._problem
+        pending = None
         if refresh and self._is_paused():
             problem = _DEFERRED
         elif refresh and self._is_responsible():
             _, pending = await asyncio.wait([self._start_checks()], timeout=SCHEDULED_CHECKS_WAIT_S)
-            problem = STILL_RUNNING if pending else self._problem
+            problem = "they are still running, and `holdfast status` will show it" if pending else self._problem
         missing = () if problem is None else (describe_missing_results(problem),)
         age_s = None if self._checked_s is None else time.monotonic() - self._checked_s
-        return replace(self._results, findings=(*self._results.findings, *missing), age_s=age_s)
+        return replace(
+            self._results, findings=(*self._results.findings, *missing), age_s=age_s, is_running=bool(pending)
+        )
 
 
 def build_route(scheduler: CheckScheduler) -> ServiceRoute:

@@ -7,7 +7,6 @@ from typing import Final
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 
-STILL_RUNNING: Final = "they are still running, and `holdfast status` will show it"
 SCHEDULED_CHECKS_PATH: Final = "/checks"
 
 
@@ -20,3 +19,5 @@ class ScheduledResults(JsonRecord):
     """By area, the number of results that only its own command lists."""
     age_s: float | None = None
     """None if the checks have not run."""
+    is_running: bool = False
+    """True if the request has asked for a run, which has not ended in time."""
