@@ -56,6 +56,7 @@ class HealthStatusRecorder:
             about=status.member.node,
             state=status.state.value,
             evidence=status.reason,
+            symptom_ms=status.symptom_ms,
             readings=[_reading_to_detail(reading) for reading in status.evidence_items],
         )
 

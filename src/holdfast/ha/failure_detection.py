@@ -58,7 +58,18 @@ class DetectionInput:
         return self.evidence.timeouts
 
 
-HealthCheckFn = Callable[[DetectionInput], str | None]
+@dataclass(frozen=True, slots=True)
+class TimedReason:
+    """A reason whose symptom has lasted for ``symptom_ms``, from which an incident report dates the failure."""
+
+    text: str
+    symptom_ms: int
+
+    def __str__(self) -> str:
+        return self.text
+
+
+HealthCheckFn = Callable[[DetectionInput], str | TimedReason | None]
 """Function that returns the reason if its rule matches, and otherwise None."""
 
 
@@ -112,10 +123,13 @@ def _apply_rules(
     rules: tuple[DetectionRule, ...], case: DetectionInput, epoch: int, evidence_items: tuple[EvidenceItem, ...]
 ) -> HealthStatus:
     for rule in rules:
-        text = rule.check(case)
-        if text is not None:
+        reason = rule.check(case)
+        if reason is not None:
             has_free_space = rule.state is HealthState.DISK_FULL and case.evidence.standby_has_free_space
-            return HealthStatus(case.member, epoch, rule.state, text, rule.id, evidence_items, has_free_space)
+            symptom_ms = reason.symptom_ms if isinstance(reason, TimedReason) else None
+            return HealthStatus(
+                case.member, epoch, rule.state, str(reason), rule.id, evidence_items, has_free_space, symptom_ms
+            )
     raise AssertionError("the last rule must always match")
 
 
@@ -211,11 +225,12 @@ def find_unreachable_time_ms(s: HealthEvidence) -> int | None:
     return max(ms or 0 for ms in contact_times_ms) + s.timeouts.unreachable_timeout_ms
 
 
-def _check_unreachable(case: DetectionInput) -> str | None:
+def _check_unreachable(case: DetectionInput) -> TimedReason | None:
     at_ms = find_unreachable_time_ms(case.evidence)
     if at_ms is None or case.evidence.now_ms < at_ms:
         return None
-    return f"no answer on any path for {case.evidence.now_ms - at_ms + case.timeouts.unreachable_timeout_ms} ms"
+    silent_ms = case.evidence.now_ms - at_ms + case.timeouts.unreachable_timeout_ms
+    return TimedReason(f"no answer on any path for {silent_ms} ms", silent_ms)
 
 
 def _check_server_refused(case: DetectionInput) -> str | None:
@@ -281,7 +296,7 @@ def _is_wal_advancing(case: DetectionInput, within_ms: int) -> bool:
     return v is not None and v.wal_advance_age_ms is not None and v.wal_advance_age_ms + case.age_ms < within_ms
 
 
-def _check_confirmed_storage_stall(case: DetectionInput, v: NodeHealth) -> str | None:
+def _check_confirmed_storage_stall(case: DetectionInput, v: NodeHealth) -> TimedReason | None:
     """Match if the heartbeat commit, the fsync probe and the device are all stalled; on a slow disk, one progresses.
 
     The device's stall is not extended by the report's age, because a write may have completed since.
@@ -292,13 +307,14 @@ def _check_confirmed_storage_stall(case: DetectionInput, v: NodeHealth) -> str |
     written_ms = v.storage_probe_pending_ms + case.age_ms
     if written_ms < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
-    return (
+    return TimedReason(
         f"no commit for {_commit_wait_ms(case)} ms, the fsync probe has been blocked for {written_ms} ms, "
-        f"and the device has completed no write for {v.disk_stalled_ms} ms"
+        f"and the device has completed no write for {v.disk_stalled_ms} ms",
+        _commit_wait_ms(case),
     )
 
 
-def _check_storage_stall(case: DetectionInput) -> str | None:
+def _check_storage_stall(case: DetectionInput) -> TimedReason | None:
     v = case.health
     wait_ms = _commit_wait_ms(case)
     limit_ms = case.timeouts.storage_stall_timeout_ms
@@ -310,13 +326,15 @@ def _check_storage_stall(case: DetectionInput) -> str | None:
     if wait_ms < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
     if v.storage_probe_ms is not None and v.storage_probe_ms + case.age_ms >= limit_ms:
-        return f"no commit for {wait_ms} ms, and the fsync probe has taken {v.storage_probe_ms + case.age_ms} ms"
+        return TimedReason(
+            f"no commit for {wait_ms} ms, and the fsync probe has taken {v.storage_probe_ms + case.age_ms} ms", wait_ms
+        )
     if v.wal_waiters:
-        return f"no commit for {wait_ms} ms, and {v.wal_waiters} sessions are waiting for WAL I/O"
+        return TimedReason(f"no commit for {wait_ms} ms, and {v.wal_waiters} sessions are waiting for WAL I/O", wait_ms)
     return None
 
 
-def _check_confirmed_hang(case: DetectionInput) -> str | None:
+def _check_confirmed_hang(case: DetectionInput) -> TimedReason | None:
     """Match if a commit is waiting and no PostgreSQL process uses CPU; under overload or lock waits, some do.
 
     The stall is not extended by the report's age, because a process may have run since.
@@ -326,17 +344,20 @@ def _check_confirmed_hang(case: DetectionInput) -> str | None:
     stalled_ms = 0 if v is None else v.processes_stalled_ms or 0
     if min(_commit_wait_ms(case), stalled_ms) < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
-    return f"PostgreSQL has committed nothing for {_commit_wait_ms(case)} ms, and none of its processes is running"
+    return TimedReason(
+        f"PostgreSQL has committed nothing for {_commit_wait_ms(case)} ms, and none of its processes is running",
+        _commit_wait_ms(case),
+    )
 
 
-def _check_no_commit(case: DetectionInput) -> str | None:
+def _check_no_commit(case: DetectionInput) -> TimedReason | None:
     confirmed = _check_confirmed_hang(case)
     wait_ms = _commit_wait_ms(case)
     if confirmed is not None:
         return confirmed
     if wait_ms < case.timeouts.hang_timeout_ms or _is_wal_advancing(case, case.timeouts.hang_timeout_ms):
         return None
-    return f"PostgreSQL has committed nothing for {wait_ms} ms"
+    return TimedReason(f"PostgreSQL has committed nothing for {wait_ms} ms", wait_ms)
 
 
 def _no_connection_ms(case: DetectionInput) -> int:
@@ -353,13 +374,13 @@ def _is_committing(case: DetectionInput) -> bool:
     return _is_wal_advancing(case, limit_ms) or any(ms < limit_ms for ms in ages_ms)
 
 
-def _check_slow(case: DetectionInput) -> str | None:
+def _check_slow(case: DetectionInput) -> str | TimedReason | None:
     v = case.health
     sql = case.evidence.sql
     t = case.timeouts
     if v is not None:
         if _commit_wait_ms(case) >= t.slow_commit_threshold_ms:
-            return f"a commit has been running for {_commit_wait_ms(case)} ms"
+            return TimedReason(f"a commit has been running for {_commit_wait_ms(case)} ms", _commit_wait_ms(case))
         if (v.local_heartbeat.latency_ms or 0) >= t.slow_commit_threshold_ms:
             return f"a commit took {v.local_heartbeat.latency_ms} ms"
         limit_percent = case.evidence.thresholds.overload_sessions_percent
@@ -383,26 +404,29 @@ def _check_postmaster_busy(case: DetectionInput) -> str | None:
     return "its postmaster is busy accepting other connections"
 
 
-def _check_connection_overload(case: DetectionInput) -> str | None:
-    if _no_connection_ms(case) < case.timeouts.hang_timeout_ms or not _is_committing(case):
+def _check_connection_overload(case: DetectionInput) -> TimedReason | None:
+    ms = _no_connection_ms(case)
+    if ms < case.timeouts.hang_timeout_ms or not _is_committing(case):
         return None
     slow = _check_slow(case) or _check_postmaster_busy(case)
-    return None if slow is None else f"no new connection for {_no_connection_ms(case)} ms, but it commits; {slow}"
+    return None if slow is None else TimedReason(f"no new connection for {ms} ms, but it commits; {slow}", ms)
 
 
-def _check_no_connection(case: DetectionInput) -> str | None:
+def _check_no_connection(case: DetectionInput) -> TimedReason | None:
     ms = _no_connection_ms(case)
-    return f"PostgreSQL has accepted no connection for {ms} ms" if ms >= case.timeouts.hang_timeout_ms else None
+    if ms < case.timeouts.hang_timeout_ms:
+        return None
+    return TimedReason(f"PostgreSQL has accepted no connection for {ms} ms", ms)
 
 
-def _check_replication_stall(case: DetectionInput) -> str | None:
+def _check_replication_stall(case: DetectionInput) -> TimedReason | None:
     v = case.health
     wait_ms = 0 if v is None else heartbeat_wait_ms(v.quorum_heartbeat, case.age_ms)
     if v is None or wait_ms < case.timeouts.replication_stall_timeout_ms or v.local_heartbeat.age_ms is None:
         return None
     if v.local_heartbeat.age_ms + case.age_ms >= case.timeouts.replication_stall_timeout_ms:
         return None
-    return f"the primary can write, but its standbys have confirmed nothing for {wait_ms} ms"
+    return TimedReason(f"the primary can write, but its standbys have confirmed nothing for {wait_ms} ms", wait_ms)
 
 
 def _check_errors(case: DetectionInput) -> str | None:

@@ -58,3 +58,11 @@ async def test_lasting_overload_and_failure_are_recorded_after_brief_overloads(m
 async def test_first_overload_of_a_new_primary_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     healthy = [replace(HEALTHY, member=N2)] * 60
     assert await record_each_second(monkeypatch, SLOW, *healthy, replace(SLOW, member=N2)) == ["overloaded"] * 2
+
+
+async def test_event_has_the_duration_of_the_symptom_even_if_there_is_none() -> None:
+    event_log = EventLog(MemoryDcs("main"), "n2", TIMEOUTS)
+    recorder = HealthStatusRecorder(event_log)
+    recorder.record(replace(HUNG, symptom_ms=3000))
+    recorder.record(HEALTHY)
+    assert [event.detail["symptom_ms"] for event in event_log.recent] == [3000, None]

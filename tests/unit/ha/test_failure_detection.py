@@ -61,6 +61,40 @@ def assess_own(status: ServerStatus, seen_alive: bool = True, health: NodeHealth
     return assess_local(N1, 1, status, seen_alive, make_evidence(PeerState(), SqlProbeState(), local_health=health))
 
 
+STUCK = HeartbeatStats(pending_ms=STUCK_MS)
+NO_LOGIN = SqlProbeState(responded_ms=NOW_MS - STUCK_MS)
+
+
+@pytest.mark.parametrize(
+    ("agent", "sql", "state"),
+    [
+        (PeerState(), NO_LOGIN, HealthState.UNREACHABLE),
+        (leading(), NO_LOGIN, HealthState.HUNG),
+        (leading(NodeHealth(local_heartbeat=STUCK)), ALIVE, HealthState.HUNG),
+        (leading(NodeHealth(local_heartbeat=STUCK, processes_stalled_ms=4000)), ALIVE, HealthState.HUNG),
+        (leading(NodeHealth(local_heartbeat=STUCK, wal_waiters=2)), ALIVE, HealthState.STORAGE_STALLED),
+        (leading(NodeHealth(local_heartbeat=STUCK, storage_probe_ms=9000)), ALIVE, HealthState.STORAGE_STALLED),
+        (
+            leading(NodeHealth(local_heartbeat=STUCK, disk_stalled_ms=4000, storage_probe_pending_ms=4000)),
+            ALIVE,
+            HealthState.STORAGE_STALLED,
+        ),
+        (leading(replace(HEALTHY, local_heartbeat=STUCK)), ALIVE, HealthState.OVERLOADED),
+        (leading(replace(HEALTHY, postmaster_busy_age_ms=0)), NO_LOGIN, HealthState.OVERLOADED),
+        (leading(replace(HEALTHY, quorum_heartbeat=STUCK)), ALIVE, HealthState.REPLICATION_STALLED),
+    ],
+)
+def test_lasting_symptom_has_its_duration(agent: PeerState, sql: SqlProbeState, state: HealthState) -> None:
+    status = assess(agent, sql)
+    assert (status.state, status.symptom_ms) == (state, STUCK_MS)
+    assert f"for {STUCK_MS} ms" in status.reason
+
+
+def test_duration_in_a_server_error_is_not_that_of_a_symptom() -> None:
+    status = assess(leading(replace(HEALTHY, login_error="closed for 9000 ms")))
+    assert ("for 9000 ms" in status.reason, status.symptom_ms) == (True, None)
+
+
 def test_responses_on_all_paths_mean_healthy() -> None:
     assert assess_state(leading()) is HealthState.HEALTHY
     assert assess_state(leading(health=None)) is HealthState.HEALTHY

@@ -80,6 +80,8 @@ class HealthStatus:
     rule: str = ""
     evidence_items: tuple[EvidenceItem, ...] = ()
     standby_has_free_space: bool = False
+    symptom_ms: int | None = None
+    """The time for which the symptom in ``reason`` has lasted, if the rule measures that."""
 
     @property
     def is_unhealthy(self) -> bool:

@@ -35,8 +35,8 @@ _CONTACT_INTERVAL_MS: Final = 500
 """Time for which a primary may have worked after a voter's last contact with it."""
 _PROMPT_DELAY_MS: Final = 500
 """Time within which a working proxy normally sees a new primary."""
-_SYMPTOM_DURATION: Final = re.compile(r"\bfor (\d+) ms")
-"""The duration in the reason of a health status, as in "no answer on any path for 1500 ms"."""
+_OLD_SYMPTOM_DURATION: Final = re.compile(r"\bfor (\d+) ms")
+"""Events of release 0.3 lack ``symptom_ms``, and have it only in text such as "no answer on any path for 1500 ms"."""
 
 
 class OutageBasis(StrEnum):
@@ -178,11 +178,11 @@ def _find_latest_failure_ms(history: FailoverHistory, events: Sequence[Event]) -
         offset_ms = round(event.time_ms) - round(history.began_at_ms)
         if event.kind != "health_status.changed" or not 0 <= offset_ms <= (history.opened_ms or 0):
             continue
-        silence = _SYMPTOM_DURATION.search(str(event.detail.get("evidence")))
+        silent_ms = _get_symptom_ms(event)
         if event.detail.get("state") == HealthState.DEAD:
             times_ms.append(offset_ms)
-        elif event.detail.get("state") == HealthState.UNREACHABLE and silence is not None:
-            times_ms.append(offset_ms - int(silence[1]) + _CONTACT_INTERVAL_MS)
+        elif event.detail.get("state") == HealthState.UNREACHABLE and silent_ms is not None:
+            times_ms.append(offset_ms - silent_ms + _CONTACT_INTERVAL_MS)
     return max(times_ms, default=math.inf)
 
 
@@ -220,14 +220,22 @@ def _get_value(event: Event, name: str, default: float) -> float:
     return max(0, value) if isinstance(value, int) else default
 
 
+def _get_symptom_ms(event: Event) -> int | None:
+    """Return the `HealthStatus.symptom_ms` that a ``health_status.changed`` event has recorded."""
+    if "symptom_ms" not in event.detail:
+        match = _OLD_SYMPTOM_DURATION.search(str(event.detail.get("evidence")))
+        return None if match is None else int(match[1])
+    value = event.detail["symptom_ms"]
+    return value if isinstance(value, int) else None
+
+
 def _find_failure_ms(history: FailoverHistory, events: Sequence[Event]) -> int:
     """Return the time at which the primary failed according to the agents, relative to the start of the incident."""
     times_ms = [
-        round(e.time_ms) - round(history.began_at_ms) - int(match[1])
+        round(e.time_ms) - round(history.began_at_ms) - (_get_symptom_ms(e) or 0)
         for e in events
         if e.kind == "health_status.changed"
         and 0 <= round(e.time_ms) - round(history.began_at_ms) <= (history.opened_ms or 0)
-        and (match := _SYMPTOM_DURATION.search(str(e.detail.get("evidence"))))
     ]
     observed_ms = min([0, *times_ms])
     for event in _list_events(history, events, "proxy.lost"):

@@ -29,8 +29,19 @@ def measure(*more: Event, events: list[Event] = FAILOVER) -> Outage:
 
 
 def detected_after(silence_ms: int) -> list[Event]:
+    return detected_with(symptom_ms=silence_ms)
+
+
+def detected_with(**detail: JsonValue) -> list[Event]:
     first, *rest = FAILOVER
-    return [replace(first, detail={**first.detail, "evidence": f"no answer on any path for {silence_ms} ms"}), *rest]
+    return [replace(first, detail=first.detail | detail), *rest]
+
+
+def test_text_dates_the_failure_only_in_an_event_of_release_0_3() -> None:
+    text = "no answer on any path for 1500 ms"
+    assert measure(events=detected_with(evidence=text)).began_ms == -1500
+    assert measure(events=detected_with(evidence=text, symptom_ms=700)).began_ms == -700
+    assert measure(events=detected_with(evidence=text, symptom_ms=None)).began_ms == 0
 
 
 def test_outage_runs_from_last_commit_to_next() -> None:
