@@ -165,17 +165,17 @@ def select_expired(captures: Sequence[tuple[str, int, bool]], keep: int, retenti
     return tuple(reversed(expired))
 
 
-def detect_primary_failure(o: Observation, previous: Observation | None) -> str | None:
-    """Return the reason for a diagnostic snapshot if the local primary has failed since ``previous``, else None."""
+def detect_primary_failure(o: Observation, previous: Observation | None) -> tuple[str, str] | None:
+    """Return the kind of failure and a description if the local primary has failed since ``previous``, else None."""
     cluster_state = o.cluster_state
     if cluster_state is None or cluster_state.switchover_target is not None:
         return None
     was_primary = previous is not None and previous.server.status is ServerStatus.PRIMARY
     is_primary = o.server.status is ServerStatus.PRIMARY
     if was_primary and o.server.status is ServerStatus.STOPPED:
-        return "the primary exited"
+        return "exited", "the primary exited"
     if was_primary and o.server.status is ServerStatus.UNRESPONSIVE:
-        return "the primary is unresponsive"
+        return "unresponsive", "the primary is unresponsive"
     if not is_primary:
         return None
     failure = _get_local_failure(o)
@@ -184,14 +184,14 @@ def detect_primary_failure(o: Observation, previous: Observation | None) -> str 
         and failure is not None
         and (previous is None or _get_local_failure(previous) != failure)
     ):
-        return f"the primary is considered {failure.value}: {o.health_status.reason}"
+        return failure.value, f"the primary is considered {failure.value}: {o.health_status.reason}"
     known = (
         previous is not None
         and previous.cluster_state is not None
         and previous.cluster_state.epoch == cluster_state.epoch
     )
     if cluster_state.phase is EpochPhase.ELECTING and cluster_state.committed.leader == o.member and not known:
-        return f"epoch {cluster_state.epoch} was opened to replace this primary"
+        return f"epoch {cluster_state.epoch}", f"epoch {cluster_state.epoch} was opened to replace this primary"
     return None
 
 

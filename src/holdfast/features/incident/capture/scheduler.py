@@ -288,11 +288,11 @@ class CaptureManager(CaptureHooks):
     def observe(self, o: Observation) -> None:
         """Start due uploads, and a diagnostic snapshot if the local primary has failed. Does not block."""
         self._schedule_upload()
-        reason = detect_primary_failure(o, self._previous_observation)
+        failure = detect_primary_failure(o, self._previous_observation)
         self._previous_observation = o
-        if reason is None or _get_timeout_s(o) == 0:
+        if failure is None or _get_timeout_s(o) == 0:
             return
-        failure_kind = reason.partition(":")[0]
+        failure_kind, reason = failure
         self._last_diagnostics_ms = {
             kind: at_ms
             for kind, at_ms in self._last_diagnostics_ms.items()

@@ -167,19 +167,22 @@ def test_primary_failure_is_detected_once_per_change() -> None:
     healthy = observation(N1, server=primary(1, 100))
     slow = replace(healthy, health_status=make_health(HealthState.OVERLOADED))
     assert detect_primary_failure(healthy, None) is None
-    assert detect_primary_failure(slow, healthy) == "the primary is considered overloaded: test evidence"
+    assert detect_primary_failure(slow, healthy) == (
+        "overloaded",
+        "the primary is considered overloaded: test evidence",
+    )
     assert detect_primary_failure(slow, slow) is None
     hung = replace(healthy, health_status=make_health(HealthState.HUNG))
     assert detect_primary_failure(hung, slow) is not None
-    assert (
-        detect_primary_failure(replace(healthy, server=ServerView(ServerStatus.STOPPED)), healthy)
-        == "the primary exited"
+    assert detect_primary_failure(replace(healthy, server=ServerView(ServerStatus.STOPPED)), healthy) == (
+        "exited",
+        "the primary exited",
     )
     unresponsive = replace(healthy, server=ServerView(ServerStatus.UNRESPONSIVE))
-    assert detect_primary_failure(unresponsive, healthy) == "the primary is unresponsive"
+    assert detect_primary_failure(unresponsive, healthy) == ("unresponsive", "the primary is unresponsive")
     assert detect_primary_failure(unresponsive, unresponsive) is None
     opened = replace(healthy, cluster_state=make_state(2, EpochPhase.ELECTING))
-    assert detect_primary_failure(opened, healthy) == "epoch 2 was opened to replace this primary"
+    assert detect_primary_failure(opened, healthy) == ("epoch 2", "epoch 2 was opened to replace this primary")
     assert detect_primary_failure(opened, opened) is None
 
 

@@ -196,8 +196,9 @@ async def test_each_kind_of_failure_gets_diagnostics_every_ten_seconds_which_a_c
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = Node(monkeypatch, None)
-    for now_ms, reason in ((0, "hung: 1"), (1, "full: unwritable"), (9999, "hung: 2"), (10_000, "hung: 3"), (0, None)):
-        monkeypatch.setattr(scheduler, "detect_primary_failure", lambda o, previous, reason=reason: reason)
+    failures = ("hung", "first"), ("full", "unwritable"), ("hung", "second"), ("hung", "third"), None
+    for now_ms, failure in zip((0, 1, 9999, 10_000, 0), failures, strict=True):
+        monkeypatch.setattr(scheduler, "detect_primary_failure", lambda o, previous, failure=failure: failure)
         node.manager.observe(replace(node.o, now_ms=now_ms))
     assert await node.capture() == []
-    assert (node.reasons, now_s(), node.agent.list_codes()) == (["hung: 1", "full: unwritable", "hung: 3"], 1.5, [])
+    assert (node.reasons, now_s(), node.agent.list_codes()) == (["first", "unwritable", "third"], 1.5, [])
