@@ -103,6 +103,7 @@ class ActionExecutor(Coordinator):
         self._is_remote_hold_pending = is_remote_hold_pending
         self._find_demotion_blocker = find_demotion_blocker
         self.cloner = Cloner(server, self._report_progress)
+        self._logged_step = ""
         self._is_staging = False
         self._staged_source: tuple[int, str | None] | None = None
         """The epoch and the upstream from which the cloner's copy is."""
@@ -166,7 +167,8 @@ class ActionExecutor(Coordinator):
         self._on_done()
 
     def _report_progress(self, step: str, fraction: float | None) -> None:
-        if not (self.progress or "").startswith(step):
+        if self.progress is None or step != self._logged_step:
+            self._logged_step = step
             log.info("job.step", step=step)
         self.progress = step if fraction is None else f"{step} {fraction:.0%}"
 

@@ -123,7 +123,7 @@ class RoleChangeHooks:
         backoff = Backoff(self.settings.retry_delay_s, 2**self.settings.max_attempts)
         for attempt in range(1, self.settings.max_attempts + 1):
             try:
-                message = await self._post_once(webhook, change)
+                status = await self._post_once(webhook, change)
             except ConfigurationError as error:
                 message = str(error)
                 break
@@ -133,14 +133,16 @@ class RoleChangeHooks:
                 message = "no response: timeout"
             except (aiohttp.ClientError, OSError, ValueError) as error:  # their texts can quote the URL
                 message = f"no response: {type(error).__name__}"
-            if message.startswith("HTTP status 2"):
-                self._record_result(change, name, True, f"{message} on attempt {attempt}")
-                return
+            else:
+                message = f"HTTP status {status}"
+                if 200 <= status < 300:
+                    self._record_result(change, name, True, f"{message} on attempt {attempt}")
+                    return
             if attempt < self.settings.max_attempts:
                 await schedule.back_off(backoff)
         self._record_result(change, name, False, f"delivery failed: {message}")
 
-    async def _post_once(self, webhook: WebhookSettings, change: RoleChange) -> str:
+    async def _post_once(self, webhook: WebhookSettings, change: RoleChange) -> int:
         body = change.to_json()
         headers = {"Content-Type": "application/json"}
         if webhook.secret_file is not None:
@@ -152,7 +154,7 @@ class RoleChangeHooks:
             aiohttp.ClientSession(timeout=timeout) as session,
             session.post(webhook.url.get_secret_value(), data=body, headers=headers, ssl=self._tls) as response,
         ):
-            return f"HTTP status {response.status}"
+            return response.status
 
     def _record_result(self, change: RoleChange, target: str, ok: bool, message: str) -> None:
         self._event_log.record("hook.done", change.epoch, None, role=change.role, target=target, ok=ok, outcome=message)

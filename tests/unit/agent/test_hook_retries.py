@@ -63,9 +63,9 @@ WEBHOOK = HookSettings(webhooks=(WebhookSettings(url=Secret("http://hook/secret"
 @pytest.mark.parametrize(
     ("answers", "is_delivered"),
     [
-        (["HTTP status 204"], True),
-        ([TimeoutError(), "HTTP status 500", "HTTP status 200"], True),
-        (["HTTP status 302", OSError("http://hook/secret"), ValueError("http://hook/secret")], False),
+        ([204], True),
+        ([TimeoutError(), 500, 200], True),
+        ([302, OSError("http://hook/secret"), ValueError("http://hook/secret")], False),
         ([ConfigurationError("no key")], False),
     ],
 )
