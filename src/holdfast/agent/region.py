@@ -13,8 +13,8 @@ from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Region
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.core.model.region import NOT_PAIRED, REGION_PATH, RegionReport, RemoteRegion, RemoteView
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, NotPairedError, StoredStateError
+from holdfast.core.model.region import REGION_PATH, RegionReport, RemoteRegion, RemoteView
 from holdfast.core.model.region_health import RegionHealth
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.observation import Observation
@@ -61,7 +61,7 @@ class RegionMonitor:
         self._publisher: asyncio.Task[None] | None = None
         self._log_limit = LogRateLimiter(lines=1)
         self.view: RemoteView | None = None
-        self.errors: dict[str, str] = {}
+        self.errors: dict[str, Exception] = {}
         """The reason why the last poll of an agent failed, by URL."""
         self.health: RegionHealth | None = None
         """This node's last measurement, which the other region receives."""
@@ -145,10 +145,10 @@ class RegionMonitor:
             if remote.cluster_id != self._peer_id:
                 raise StoredStateError(f"it belongs to an unrelated cluster named {remote.cluster}")
             if remote.region is None or (state is not None and remote.region.peer_id != state.cluster_id):
-                raise StoredStateError(f"cluster {remote.cluster} {NOT_PAIRED}")
+                raise NotPairedError(f"cluster {remote.cluster} is no longer paired with this one")
         except (OSError, TimeoutError, StoredStateError) as error:
-            self.errors[url] = str(error) or "no response"
-            self._log_limit.write(log.warning, "region.poll_failed", url=url, reason=self.errors[url])
+            self.errors[url] = error if str(error) else TimeoutError("no response")
+            self._log_limit.write(log.warning, "region.poll_failed", url=url, reason=str(self.errors[url]))
             self._forget(url)
             return None
         self.errors.pop(url, None)

@@ -18,7 +18,7 @@ from holdfast.ha.zones import ZoneRule
 NOT_A_MEMBER = "not_a_member"
 COMPLETION_RULE = "membership.complete"
 RETRY_MESSAGE = "the primary or the cluster state is changing: try again"
-"""The response to a request that changed nothing and may succeed when it is repeated."""
+"""The response to a request that changed nothing and may be repeated. Commands compare it, so it must not change."""
 NO_AGENT_MESSAGE = "no agent or witness named {node} responds to the primary"
 MIN_VOTERS = 3
 """Fewest voters of which a majority remains when the primary has failed."""

@@ -11,7 +11,7 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.region import RegionMonitor, build_region_route, merge_report
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.errors import NotPairedError, StoredStateError
 from holdfast.core.model.region import RegionReport, RemoteRegion
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast_lab.memory_dcs import DcsFault
@@ -77,7 +77,9 @@ async def test_report_counts_only_while_an_agent_of_the_paired_cluster_gives_it(
     await asyncio.sleep(0.5)
     assert monitor.view is not None
     assert (len(monitor.errors), monitor.view.reports, monitor.is_hold_pending()) == (3, {}, False)
-    assert all(monitor.errors.values())
+    assert all(map(str, monitor.errors.values()))
+    is_same_cluster = isinstance(answer, RegionReport) and answer.region.state.cluster_id == HOME.cluster_id
+    assert isinstance(monitor.errors["http://n1"], NotPairedError) is is_same_cluster
     monitor.observe(observation())
     assert (node.monitor.view, node.monitor.errors) == (None, {})
 

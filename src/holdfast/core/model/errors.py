@@ -32,6 +32,10 @@ class StoredStateError(HoldfastError):
     """Stored state that is missing, unreadable, outdated or of another cluster. It never justifies a bootstrap."""
 
 
+class NotPairedError(StoredStateError):
+    """The result of a poll that found the other region without this one as its peer."""
+
+
 class PostgresError(HoldfastError):
     """Failure of an operation on a PostgreSQL server."""
 

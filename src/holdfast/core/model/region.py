@@ -23,8 +23,6 @@ from holdfast.core.model.region_health import RegionHealth
 from holdfast.core.model.server_view import ServerStatus
 
 REGION_PATH: Final = "/region"
-NOT_PAIRED: Final = "is no longer paired with this one"
-"""End of the error of a poll that found the other cluster without this one as its peer."""
 REGION_SLOT_NODE: Final = "-region"
 """Stands for the other region among the nodes that have a replication slot. Its slot is ``holdfast__region``."""
 REGION_APPLICATION_NAME: Final = "holdfast_region"

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
+from holdfast.core.model.errors import NotPairedError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import is_on_history
-from holdfast.core.model.region import NOT_PAIRED
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import is_async
@@ -198,7 +198,7 @@ class RegionTracker:
         return replace(health, rpo_ms=None if sample.last_commit_ms is None else max(age_ms or 0, silence_ms) or None)
 
     def check(
-        self, health: RegionHealth, o: Observation, goal_state: str, now_ms: int, errors: Collection[str] = ()
+        self, health: RegionHealth, o: Observation, goal_state: str, now_ms: int, errors: Collection[Exception] = ()
     ) -> Iterator[Finding]:
         """Yield the findings. Only the primary or the relay reports those that concern the whole region.
 
@@ -211,7 +211,7 @@ class RegionTracker:
         is_joining = False
         if state and state.region and state.committed.leader.node == o.node and not any(present.values()):
             is_joining = state.region.may_rewind
-            is_unpaired = not health.peer_reachable and any(error.endswith(NOT_PAIRED) for error in errors)
+            is_unpaired = not health.peer_reachable and any(isinstance(error, NotPairedError) for error in errors)
             present |= {
                 _C.PROMOTION_PENDING: state.region.final_position is not None
                 and (remote is None or remote.leader is None),
@@ -227,8 +227,8 @@ class RegionTracker:
             if condition in (_C.FENCED, _C.DIVERGED) or now_ms - since_ms >= o.timeouts.health_stall_timeout_ms:
                 is_expected = is_primary or (is_joining and condition is _C.NOT_STREAMING)
                 severity = Severity.ALARM if condition in _ALARMS and not is_expected else Severity.WARNING
-                detail = f"{health.describe_rpo()}." if condition in (_C.NOT_STREAMING, _C.LAG) else ""
-                detail = f"{min(errors)}." if condition is _C.UNREACHABLE and errors else detail
+                detail = f"RPO {health.describe_rpo()}." if condition in (_C.NOT_STREAMING, _C.LAG) else ""
+                detail = f"{min(map(str, errors))}." if condition is _C.UNREACHABLE and errors else detail
                 message, hint = (text.format(peer=health.peer) for text in _TEXTS[condition])
                 yield Finding(condition.value, severity, message, detail, hint)
 

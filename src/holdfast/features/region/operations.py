@@ -39,7 +39,10 @@ from holdfast.system.waiting import Wait
 
 _TIMEOUTS = RegionCommandTimeouts()
 _TRANSIENT_REFUSALS = ("changed during the request", "too few nodes", "no promotable node", "the relay of region")
-"""Parts of the refusals that a concurrent change or an outdated report of another agent can cause."""
+"""Parts of the refusals that a concurrent change or an outdated report of another agent can cause.
+
+An agent's reply has no code, so these words are part of the API and must not change.
+"""
 _STATUS_HINT = "see `holdfast region status`"
 
 
@@ -229,7 +232,7 @@ async def promote_region(
         # The command waits for the archive itself: unlike a request, it can show progress and wait while there is any.
         request = RegionRequest(RegionOperation.PROMOTE, skip_archive=True)
         steps = await _send(cluster, own, replace(request, dry_run=True, fencing="planned"))
-        progress(f"expected loss: {f'{health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
+        progress(f"expected loss: {f'RPO {health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
         skipped = f"commits that are only in the archive of {region.peer} are lost"
         warnings: tuple[str, ...] = (skipped,) if skip_archive else ()
         if not skip_archive:

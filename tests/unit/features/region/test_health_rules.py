@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, Region
+from holdfast.core.model.errors import NotPairedError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_utc
-from holdfast.core.model.region import NOT_PAIRED, RegionReport, RemoteRegion, RemoteView
+from holdfast.core.model.region import RegionReport, RemoteRegion, RemoteView
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.monitoring.response.rules import ClusterFacts, NodeFacts, find_problems
@@ -45,7 +46,7 @@ class Node:
 
     def __init__(self) -> None:
         self.tracker, self.now_ms = RegionTracker(), 0
-        self.errors: list[str] = []
+        self.errors: list[Exception] = []
         self.findings: dict[str, Severity] = {}
 
     def step(self, o: Observation, sample: RegionSample, goal_state: str = "") -> RegionHealth:
@@ -163,7 +164,7 @@ def test_primary_region_warns_about_a_lasting_condition(code: str, changes: dict
 
 def test_region_that_the_other_has_removed_is_not_reported_as_unreachable() -> None:
     node = Node()
-    node.errors = ["no response", f"cluster main {NOT_PAIRED}"]
+    node.errors = [TimeoutError("no response"), NotPairedError()]
     for step in range(20):
         node.follow(100 + step, 0, None)
     assert node.findings == {"region_unpaired": Severity.ALARM}

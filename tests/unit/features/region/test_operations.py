@@ -9,7 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord
+from holdfast.core.config.policy import Policy
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import HoldfastError
@@ -24,12 +26,13 @@ from holdfast.features.region import operations
 from holdfast.features.region.timeouts import RegionCommandTimeouts
 from holdfast.features.region.types import CHECK_PATH, NodeCheck, RegionResult
 from holdfast.ha.region import find_promotion_blocker
+from holdfast.ha.region_requests import select_switchover_node
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.system.file_status import path_exists
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, both, disconnect, refuse
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
-from tests.unit.ha.test_region import DR, relay
+from tests.unit.ha.test_region import DR, leader, relay, remote_report, view
 
 WORK_S = 0.15
 FEED = SlotStatus("feed", "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
@@ -341,6 +344,26 @@ async def test_switchover_that_does_not_happen_is_an_error(
     change(home, standby)
     with lasting(duration_s, 0.6), refused(fact):
         await home.run(operations.switch_regions, target=target)
+
+
+UNPROMOTABLE = Policy.model_validate({"nodes": {name: {"promotable": False} for name in DR.data_nodes}})
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        CONCURRENT_CHANGE_MESSAGE,
+        find_promotion_blocker(relay(policy=UNPROMOTABLE), DR),
+        select_switchover_node(leader(remote=None), None)[1],
+        select_switchover_node(leader(remote=view(remote_report(DR, streaming=False))), None)[1],
+    ],
+)
+@simulated
+async def test_request_is_repeated_after_each_transient_refusal_of_an_agent(refusal: str) -> None:
+    home, _ = create_regions()
+    home.routes[f"POST {REGION_PATH}"] = refuse(refusal)
+    with lasting(5, 0.6), refused(refusal):
+        await home.run(operations.switch_regions, target=None)
 
 
 @simulated
