@@ -121,8 +121,10 @@ async def change_config(
             "check `holdfast config history` and try again"
         )
     # Values are left out, because the event log needs only the read token.
-    names = ", ".join(dict.fromkeys("HBA rules" if d.startswith("HBA") else d.partition(":")[0] for d in differences))
-    await record_audit_event(cluster, "config.changed", version=config.version, names=names)
+    names = list(base.config.list_changed_parameters(parameters))
+    if base.config.list_changed_rules(hba):
+        names.append("HBA rules")
+    await record_audit_event(cluster, "config.changed", version=config.version, names=", ".join(names))
     progress(f"stored version {config.version}; waiting for the nodes to reload")
     return ConfigChangeResult(
         config.version, differences, unchecked, await wait_until_applied(cluster, config), warnings

@@ -40,17 +40,27 @@ class ClusterConfig(StrictRecord):
         """The order of two copies. Version numbers can repeat if the DCS has lost data."""
         return self.history[-1].at_ms if self.history else 0
 
-    def revise(self, parameters: Mapping[str, str], hba: Sequence[str], author: str, now_ms: int) -> ClusterConfig:
-        """Return the next version, or this one if it already has these values."""
-        differences = [
-            f"{name}: {_quote(self.parameters.get(name))} -> {_quote(parameters.get(name))}"
+    def list_changed_parameters(self, parameters: Mapping[str, str]) -> dict[str, str]:
+        """Describe, by name, the old and the new value of each parameter that differs in ``parameters``."""
+        return {
+            name: f"{_quote(self.parameters.get(name))} -> {_quote(parameters.get(name))}"
             for name in sorted({*self.parameters, *parameters})
             if self.parameters.get(name) != parameters.get(name)
-        ]
-        differences += [f"HBA rule removed: {rule}" for rule in self.hba if rule not in hba]
-        differences += [f"HBA rule added: {rule}" for rule in hba if rule not in self.hba]
+        }
+
+    def list_changed_rules(self, hba: Sequence[str]) -> list[str]:
+        """Describe each difference between this version's HBA rules and ``hba``."""
+        changes = [f"rule removed: {rule}" for rule in self.hba if rule not in hba]
+        changes += [f"rule added: {rule}" for rule in hba if rule not in self.hba]
         if [rule for rule in self.hba if rule in hba] != [rule for rule in hba if rule in self.hba]:
-            differences.append("HBA rules reordered")
+            changes.append("rules reordered")
+        return changes
+
+    def revise(self, parameters: Mapping[str, str], hba: Sequence[str], author: str, now_ms: int) -> ClusterConfig:
+        """Return the next version, or this one if it already has these values."""
+        # These texts are a stored format: incident reports recognize secret values by their beginnings.
+        differences = [f"{name}: {change}" for name, change in self.list_changed_parameters(parameters).items()]
+        differences += [f"HBA {change}" for change in self.list_changed_rules(hba)]
         if not differences:
             return self
         change = ConfigChange(self.version + 1, max(now_ms, self.changed_at_ms + 1), author, tuple(differences))

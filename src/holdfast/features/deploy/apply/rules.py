@@ -235,10 +235,6 @@ def _normalize_value(value: str, parameter: ParameterType) -> str | Fraction:
 
 def compare_config(current: ClusterConfig, merged: ClusterConfig) -> list[Difference]:
     """Return the differences as ``holdfast config history`` will show them."""
-    revised = current.revise(merged.parameters, merged.hba, "", 0)
-    return [
-        Difference("hba", line.removeprefix("HBA "))
-        if line.startswith("HBA ")
-        else Difference(*f"parameters.{line}".split(": ", 1))
-        for line in (() if revised is current else revised.history[-1].differences)
-    ]
+    parameters = current.list_changed_parameters(merged.parameters)
+    differences = [Difference(f"parameters.{name}", change) for name, change in parameters.items()]
+    return differences + [Difference("hba", change) for change in current.list_changed_rules(merged.hba)]
