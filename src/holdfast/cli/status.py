@@ -129,8 +129,8 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport, verbose: bool 
     parts = load_status_parts()
     notices = _collect_notices(snapshot, [line for part in parts for lines in part.notices for line in lines(snapshot)])
     notes = [line for part in parts for lines in part.health_notes for line in lines(report)]
-    repeated = () if verbose else tuple(f"{host}:" for host in snapshot.unreachable_hosts)
-    blockers = [blocker for blocker in snapshot.blockers if not blocker.startswith(repeated)]
+    repeated = () if verbose else snapshot.unreachable_hosts
+    blockers = [blocker for blocker in snapshot.blockers if snapshot.blocker_subjects.get(blocker) not in repeated]
     return _fit_lines(
         f"{snapshot.location}: {_format_state(snapshot)}",
         *_format_story(report.story),

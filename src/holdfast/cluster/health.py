@@ -87,7 +87,7 @@ def _describe_degradation(status: ClusterStatus) -> Finding:
     elif any(finding.code == "proxy_reconnecting" for finding in status.list_findings()):
         hint = "A proxy is reconnecting to etcd, which may be electing a leader. Check again in a few seconds."
     else:
-        named = {blocker.partition(":")[0] for blocker in status.blockers}
+        named = {status.blocker_subjects.get(blocker) for blocker in status.blockers}
         subject = " and ".join(node.name for node in status.nodes if node.name in named)
     reasons = (*status.blockers, *(str(loss) for loss in status.hosts if loss.problems))
     return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(reasons), hint, subject)

@@ -49,6 +49,7 @@ from holdfast.ha.failover_forecast import (
     ClusterSnapshot,
     NodeReports,
     build_forecast,
+    find_node_problems,
     list_unknown_nodes,
     summarize_region,
 )
@@ -185,6 +186,8 @@ class ClusterStatus:
     sidecars: tuple[ProxyRecord, ...] = ()
     unreachable_hosts: tuple[str, ...] = ()
     """The hosts that neither accept nor refuse a connection, if they were probed."""
+    blocker_subjects: dict[str, str] = field(default_factory=dict)
+    """The voter that an item of ``blockers`` concerns, if any. It is not part of the JSON output."""
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
@@ -199,6 +202,7 @@ class ClusterStatus:
     def to_dict(self) -> dict[str, Any]:
         """Return the values for the JSON output, with those of the features at the top level."""
         values = asdict(self)
+        del values["blocker_subjects"]
         feature_values: dict[str, Any] = values.pop("feature_values")
         return values | feature_values
 
@@ -371,6 +375,9 @@ async def read_status(cluster: ClusterClient, *, probes_hosts: bool = False) -> 
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
+        blocker_subjects={
+            text: n for n, r in reports.items() if snapshot for text in find_node_problems(n, r, snapshot)
+        },
         proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, reports, responses)),
         findings=findings,
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports), *operations.problems)

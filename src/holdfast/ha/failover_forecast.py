@@ -193,7 +193,7 @@ def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str])
     survivors = {
         name: report for name, report in snapshot.reports.items() if name not in lost_nodes and name in state.voters
     }
-    problems = [text for name, report in survivors.items() for text in _find_node_problems(name, report, snapshot)]
+    problems = [text for name, report in survivors.items() for text in find_node_problems(name, report, snapshot)]
     blockers = _find_failover_blockers(snapshot, survivors)
     problems += _find_failover_delays(snapshot)
     impaired = {
@@ -341,7 +341,8 @@ def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member
     return "a new primary needs another node to confirm its first commit, and none would be left"
 
 
-def _find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterSnapshot) -> list[str]:
+def find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterSnapshot) -> list[str]:
+    """Return the `FailoverForecast.blockers` that concern the voter ``name``."""
     if report is None:
         return [f"{name}: its agent does not answer"]
     messages = []

@@ -296,3 +296,10 @@ LOCAL_START = f"{datetime.fromtimestamp(START_MS / 1000):%Y-%m-%d %H:%M:%S}"
 def test_verbose_status_shows(sim: SimulatedCluster, changes: dict[str, Any], lines: list[str]) -> None:
     sim.stub(health, "read_health", (replace(STATUS, **changes), HealthReport(True)))
     sim.run("status --verbose").shows(*lines)
+
+
+def test_risks_omit_what_an_unreachable_host_explains(sim: SimulatedCluster) -> None:
+    subjects = {"first": "n2", "second": "n3"}
+    status = replace(STATUS, blockers=tuple(subjects), blocker_subjects=subjects, unreachable_hosts=("n2",))
+    sim.stub(health, "read_health", (status, HealthReport(True)))
+    sim.run("status").shows("...", "risks second", "...")

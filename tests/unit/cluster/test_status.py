@@ -245,6 +245,16 @@ async def test_status_differs_from_a_healthy_one_only_as_expected(changes: Any, 
 
 
 @simulated
+async def test_general_alarm_names_the_node_that_a_blocker_concerns() -> None:
+    cluster = add_proxy(ModelCluster())
+    cluster.nodes["n3"].report = {"streaming": False}
+    status = await read_status(cluster.client)
+    assert status.blocker_subjects[status.blockers[0]] == "n3"
+    assert [finding.subject for finding in explain_degradation(status, [])] == ["n3"]
+    assert "blocker_subjects" not in status.to_dict()
+
+
+@simulated
 async def test_findings_of_nodes_and_witnesses_have_their_subject_once() -> None:
     cluster = add_proxy(ModelCluster(size=2, witnesses=1))
     warning = Finding("disk_low", Severity.WARNING, "")
