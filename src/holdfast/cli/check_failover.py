@@ -50,7 +50,7 @@ def _format_faults(forecast: ClusterForecast) -> list[str]:
 
 def _format_forecast(prediction: ClusterForecast) -> list[str]:
     if (region := prediction.region) is not None:
-        rpo = f"{region.describe_rpo()} ({region.describe_lag()})"
+        rpo = f"{region.describe_rpo(prefix='')} ({region.describe_lag()})"
         return [f"If region {region.peer} were lost now:", *_format_takeover(prediction.on_primary_loss, rpo)]
     if prediction.primary is None:
         return [prediction.on_primary_loss.reason, *(f"  {o}" for o in prediction.on_primary_loss.blockers)]

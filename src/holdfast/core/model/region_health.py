@@ -41,7 +41,7 @@ class RegionHealth:
         if self.role is RegionRole.FENCED:
             return text
         state = "not streaming, " if self.streaming is False else ""
-        return f"{text}; {state}{self.describe_lag()}; RPO {self.describe_rpo()}"
+        return f"{text}; {state}{self.describe_lag()}; {self.describe_rpo()}"
 
     def describe_lag(self) -> str:
         """Return text such as ``lag 1.5 KiB, 82 ms``."""
@@ -49,9 +49,9 @@ class RegionHealth:
         parts += [] if self.lag_ms is None else [format_duration(self.lag_ms)]
         return f"lag {', '.join(parts) or 'unknown'}"
 
-    def describe_rpo(self) -> str:
-        """Return text such as ``12.40 s, last replicated commit at 2026-03-01 12:00:00.000+00:00``."""
-        text = "unknown" if self.rpo_ms is None else format_duration(self.rpo_ms)
+    def describe_rpo(self, prefix: str = "RPO ") -> str:
+        """Return text such as ``RPO 12.40 s, last replicated commit at 2026-03-01 12:00:00.000+00:00``."""
+        text = f"{prefix}{'unknown' if self.rpo_ms is None else format_duration(self.rpo_ms)}"
         if self.last_commit_ms is None or self.lag_ms is not None:
             return text
         return f"{text}, last replicated commit at {format_utc(self.last_commit_ms)}"

@@ -227,7 +227,7 @@ class RegionTracker:
             if condition in (_C.FENCED, _C.DIVERGED) or now_ms - since_ms >= o.timeouts.health_stall_timeout_ms:
                 is_expected = is_primary or (is_joining and condition is _C.NOT_STREAMING)
                 severity = Severity.ALARM if condition in _ALARMS and not is_expected else Severity.WARNING
-                detail = f"RPO {health.describe_rpo()}." if condition in (_C.NOT_STREAMING, _C.LAG) else ""
+                detail = f"{health.describe_rpo()}." if condition in (_C.NOT_STREAMING, _C.LAG) else ""
                 detail = f"{min(map(str, errors))}." if condition is _C.UNREACHABLE and errors else detail
                 message, hint = (text.format(peer=health.peer) for text in _TEXTS[condition])
                 yield Finding(condition.value, severity, message, detail, hint)

@@ -232,7 +232,7 @@ async def promote_region(
         # The command waits for the archive itself: unlike a request, it can show progress and wait while there is any.
         request = RegionRequest(RegionOperation.PROMOTE, skip_archive=True)
         steps = await _send(cluster, own, replace(request, dry_run=True, fencing="planned"))
-        progress(f"expected loss: {f'RPO {health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
+        progress(f"expected loss: {f'{health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
         skipped = f"commits that are only in the archive of {region.peer} are lost"
         warnings: tuple[str, ...] = (skipped,) if skip_archive else ()
         if not skip_archive:

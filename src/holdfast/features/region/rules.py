@@ -65,7 +65,7 @@ def describe_regions(own: RegionView, region: Region, other: RegionView | None) 
         "healthy": next_step is None,
         "regions": [*regions, unknown][:2],
         "replication": health and get_adapter(RegionHealth).dump_python(health, mode="json"),
-        "summary": f"{health.describe_lag()}; RPO {health.describe_rpo()}" if health else "lag unknown",
+        "summary": f"{health.describe_lag()}; {health.describe_rpo()}" if health else "lag unknown",
         "next_step": next_step,
     }
 

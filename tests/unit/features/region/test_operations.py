@@ -11,7 +11,6 @@ import pytest
 
 from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord
-from holdfast.core.config.policy import Policy
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import HoldfastError
@@ -346,7 +345,7 @@ async def test_switchover_that_does_not_happen_is_an_error(
         await home.run(operations.switch_regions, target=target)
 
 
-UNPROMOTABLE = Policy.model_validate({"nodes": {name: {"promotable": False} for name in DR.data_nodes}})
+UNPROMOTABLE = relay().policy.with_changes({"nodes": {name: {"promotable": False} for name in DR.data_nodes}})
 
 
 @pytest.mark.parametrize(
