@@ -49,6 +49,7 @@ from holdfast.ha.failover_forecast import (
     ClusterSnapshot,
     NodeReports,
     build_forecast,
+    find_node_problems,
     list_unknown_nodes,
     summarize_region,
 )
@@ -119,6 +120,7 @@ class ClusterStatus:
     """The name of the cluster, or the directory of a local one."""
     running: bool
     supervised: bool
+    """True if processes that exit are restarted. Only a local cluster can lack its supervisor."""
     dcs_reachable: bool
     epoch: int | None
     phase: str | None
@@ -135,7 +137,9 @@ class ClusterStatus:
     """The reason why writes or a failover are blocked, with a hint for the operator."""
     tolerates_primary: bool
     tolerates_standbys: int
+    """The number of standbys that may fail without blocking writes."""
     tolerates: str
+    """A description of the failures that the cluster tolerates now."""
     proxies: tuple[ProxyRecord, ...]
     healthy: bool
     nodes: tuple[NodeStatus, ...]
@@ -182,6 +186,8 @@ class ClusterStatus:
     sidecars: tuple[ProxyRecord, ...] = ()
     unreachable_hosts: tuple[str, ...] = ()
     """The hosts that neither accept nor refuse a connection, if they were probed."""
+    blocker_subjects: dict[str, str] = field(default_factory=dict)
+    """The voter that an item of ``blockers`` concerns, if any. It is not part of the JSON output."""
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
@@ -194,7 +200,9 @@ class ClusterStatus:
         return [*self.problems, *others, *self.proxy_restrictions, *describe_mixed_versions(self.versions)]
 
     def to_dict(self) -> dict[str, Any]:
+        """Return the values for the JSON output, with those of the features at the top level."""
         values = asdict(self)
+        del values["blocker_subjects"]
         feature_values: dict[str, Any] = values.pop("feature_values")
         return values | feature_values
 
@@ -205,7 +213,10 @@ StatusFormatter = Callable[[ClusterStatus], Iterable[str]]
 
 @dataclass(frozen=True, slots=True)
 class StatusPart:
-    """What a feature adds to ``holdfast status`` and ``holdfast check failover``: ``STATUS`` in its part ``status``."""
+    """What a feature adds to ``holdfast status`` and ``holdfast check failover``.
+
+    The feature defines it as ``STATUS`` in its module ``status``.
+    """
 
     readers: Mapping[str, StatusReader] = field(default_factory=dict)
     """By key of the JSON output, a function that is given the primary's report and returns a dataclass or JSON value.
@@ -219,7 +230,7 @@ class StatusPart:
     late_sections: Mapping[str, StatusFormatter] = field(default_factory=dict)
     """By heading, the lines below the policy."""
     diagnose: Callable[[ClusterClient], Awaitable[tuple[ClusterStatus, HealthReport]]] | None = None
-    """A replacement for `holdfast.cluster.health.read_health`, which at most one feature may have."""
+    """The source of the status and findings of `holdfast.cluster.health.read_health`. At most one feature has it."""
     health_notes: Sequence[Callable[[HealthReport], Iterable[str]]] = ()
     """The lines below the verdict on the health."""
     list_slots_at_risk: Callable[[ClusterClient], Awaitable[list[str]]] | None = None
@@ -364,6 +375,9 @@ async def read_status(cluster: ClusterClient, *, probes_hosts: bool = False) -> 
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
+        blocker_subjects={
+            text: n for n, r in reports.items() if snapshot for text in find_node_problems(n, r, snapshot)
+        },
         proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, reports, responses)),
         findings=findings,
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports), *operations.problems)

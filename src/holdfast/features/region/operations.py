@@ -39,7 +39,10 @@ from holdfast.system.waiting import Wait
 
 _TIMEOUTS = RegionCommandTimeouts()
 _TRANSIENT_REFUSALS = ("changed during the request", "too few nodes", "no promotable node", "the relay of region")
-"""Parts of the refusals that a concurrent change or an outdated report of another agent can cause."""
+"""Parts of the refusals that a concurrent change or an outdated report of another agent can cause.
+
+An agent's reply has no code, so these words are part of the API and must not change.
+"""
 _STATUS_HINT = "see `holdfast region status`"
 
 
