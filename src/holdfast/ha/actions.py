@@ -1,4 +1,8 @@
-"""Actions that the rules request. The agent executes them in order."""
+"""Actions that the rules request. The agent executes them in order.
+
+An action is only data. The rules return a tuple of them, and `holdfast.agent.action_executor` carries them out. Those
+that change the cluster state do so by compare-and-swap against the observed revision, and so can fail without effect.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -90,7 +94,7 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """Promote to timeline ``epoch`` with the barrier set."""
+    """Promote to timeline ``epoch`` with the barrier set, so that no commit is acknowledged yet."""
 
     epoch: int
 
@@ -183,7 +187,7 @@ class PollPeers:
 
 @dataclass(frozen=True, slots=True)
 class OpenEpoch:
-    """Start an election in the next epoch."""
+    """Start an election in the next epoch. ``reason`` is text for the event log."""
 
     reason: str
 

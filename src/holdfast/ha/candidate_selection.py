@@ -1,4 +1,13 @@
-"""Selection of the node to promote among the participants of an election (docs/internals/protocol.md)."""
+"""Selection of the node to promote among the participants of an election (docs/internals/protocol.md).
+
+A participant is safe to promote in each of these cases, which `ChoiceReason` names:
+
+- It has the most WAL, and so many members of the quorum have joined that one of them has confirmed each commit.
+- The former primary has joined, and the participant has at least as much WAL, or is that primary.
+- Replication was asynchronous, the former primary is fenced, and the loss is within the policy's limit.
+
+The policy's priorities and zones, and all other preferences, only choose among the safe participants.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -32,17 +41,17 @@ class CandidateChoice:
 
 @dataclass(frozen=True, slots=True)
 class SelectionCriteria:
-    """Inputs of the choice besides WAL positions. ``preferred`` breaks ties before the policy's node tags do.
-
-    ``allow_former_leader`` is set once the standbys have had their grace period, and ``leader_failed`` if the former
-    primary was chosen before and did not complete its promotion.
-    """
+    """The inputs of the choice other than the participants and the committed configuration."""
 
     preferred: str | None = None
+    """The target of a switchover or of a manual failover. It breaks ties before the policy's node tags do."""
     allow_former_leader: bool = False
+    """True once the standbys have had ``leader_restart_grace_ms`` to produce a candidate."""
     leader_failed: bool = False
+    """True after repeated elections, from which the former primary is taken to be unable to complete a promotion."""
     policy: Policy = DEFAULT_POLICY
     loss_limit: WalLossLimit | None = None
+    """Set once the lease of a failed asynchronous primary has expired, so that it need not join."""
     failed_candidates: tuple[Member, ...] = ()
     """Earlier candidates of this failover, the most recent last."""
     node_change: NodeChange | None = None
@@ -50,7 +59,7 @@ class SelectionCriteria:
     virtual_address_holders: frozenset[str] = frozenset()
     """Avoided among equals: the loss of a host with the primary and the address disconnects every client."""
     unfit_nodes: frozenset[str] = frozenset()
-    """The nodes that lack something that the queries need. One is chosen only if no other candidate is safe."""
+    """The nodes on which queries or logins would fail, for example for lack of a library. Others are preferred."""
 
 
 def choose_candidate(
@@ -142,13 +151,17 @@ def _choose_among(
 def _is_vouched_for(
     candidate: ElectionParticipant, committed: LeaderConfiguration, participants: Sequence[ElectionParticipant]
 ) -> bool:
-    """Return whether the candidate has every acknowledged commit even if the unverified participants have lost WAL."""
+    """Return whether the candidate has every acknowledged commit even if the unverified participants have lost WAL.
+
+    See `holdfast.ha.wal_verification` for the way in which a participant becomes unverified.
+    """
     unverified = [r.member for r in participants if not r.is_wal_verified]
     not_ahead = [r.member for r in participants if r.position <= candidate.position]
     return not unverified or has_enough_participants(committed, not_ahead, unverified)
 
 
 def is_within_loss_limit(position: WalPosition, loss_limit: WalLossLimit) -> bool:
+    """Return whether ``position`` is on the failed primary's timeline, and lags by no more than the limit."""
     missing_bytes = loss_limit.leader_lsn - position.lsn
     return position.timeline == loss_limit.timeline and missing_bytes <= loss_limit.max_failover_lag_bytes
 
@@ -159,6 +172,7 @@ def _is_within_lag(
     committed: LeaderConfiguration,
     criteria: SelectionCriteria,
 ) -> bool:
+    """Return whether replication was asynchronous, and the promotion of ``best`` would lose an acceptable amount."""
     if committed.quorum.num_sync > 0:
         return False
     if former_leader is None:
@@ -181,6 +195,7 @@ def _has_follower(candidate: ElectionParticipant, participants: Sequence[Electio
 def _rank(
     r: ElectionParticipant, committed: LeaderConfiguration, criteria: SelectionCriteria
 ) -> tuple[WalPosition, bool, bool, int, int, bool, Lsn, bool, Member]:
+    """Return the sort key of a participant, which is highest for the best. All but the WAL position only break ties."""
     tags = criteria.policy.get_tags(r.member.node)
     same_zone = bool(tags.zone) and tags.zone == criteria.policy.get_tags(committed.leader.node).zone
     stays = criteria.node_change is None or not criteria.node_change.retires(r.member)

@@ -1,7 +1,8 @@
 """Grouping of findings by their cause (docs/internals/health-checks.md, "Grouping by cause").
 
-Each finding is translated into a claim: the one fault that it shows, and the faults that would produce it by
-themselves. Only these declarations join findings. Similarity does not, so an unknown finding stays on its own.
+One fault, such as a host without power, makes many checks fail. `group_findings` reports it once, with the others as
+its consequences. For this, each finding is translated into a *claim*: the one fault that it shows, and the faults that
+would produce it by themselves. Only claims join findings. Similarity does not, so an unknown finding stays on its own.
 """
 
 import re
@@ -138,7 +139,10 @@ class _Evidence:
         return _at(repr(finding))
 
     def _blame(self, attempt: _Attempt) -> _Fault:
-        """Return the fault of an end that has the same failure by itself, or with most others, or else the path."""
+        """Return the fault behind a failed rehearsal: that of its source, of its target, or of the path between them.
+
+        A host is blamed if its own local check fails in the same way, or if the failure occurs with most of its peers.
+        """
         _, _, part, source, target = attempt
         similar = [other for other in self._attempts.values() if other.part == part]
         local = {other.source for other in similar if other.source == other.target}

@@ -44,7 +44,10 @@ def is_reinit_requested(o: Observation, state: ClusterState) -> bool:
 
 
 def is_reinit_due(o: Observation, state: ClusterState) -> bool:
-    """Return whether that request has not failed, and a running upstream can do without this data directory."""
+    """Return whether the operator's request to reinitialize this node is pending, and may be carried out now.
+
+    It must not have failed, and a running upstream must be able to do without this data directory.
+    """
     if not is_reinit_requested(o, state) or o.reinit_failed_ms is not None:
         return False
     return _has_running_upstream(o, state)
@@ -57,7 +60,7 @@ def _has_running_upstream(o: Observation, state: ClusterState) -> bool:
 
 
 def may_switch(o: Observation) -> bool:
-    """Return whether a clone would interrupt no running server for longer than its installation takes."""
+    """Return whether the data directory may be replaced now: the copy is complete, or the server is stopped anyway."""
     return o.has_staged_clone or o.server.status is ServerStatus.STOPPED
 
 

@@ -1,4 +1,8 @@
-"""Comparison of the components that a cluster should have with those that work."""
+"""Comparison of the components that a cluster should have with those that work.
+
+A component is an agent, an etcd member, a proxy or the service of the virtual address. `list_components` states what
+has been observed of each, and `describe_components` turns that into findings.
+"""
 
 import re
 from collections import defaultdict
@@ -49,6 +53,7 @@ class ProxyFacts:
 
 
 def find_proxy_host(topology: ClusterTopology, proxy: ProxyRecord) -> str:
+    """Return the name of the proxy's host as `identify_host` gives it, which is empty on a loopback address."""
     return identify_host(topology, parse_hostname(proxy.write_address))
 
 
@@ -57,7 +62,8 @@ def list_new_proxy_hosts(
 ) -> set[str]:
     """Return the hosts to declare: those that are ``configured``, and those on which a proxy has started.
 
-    A proxy behind a load balancer is replaced by one with another address, and a guest belongs to another cluster.
+    A proxy behind a load balancer is omitted, because its successor has another address. So is a proxy of another
+    cluster that serves this one after a major upgrade.
     """
     hosts = {identify_host(topology, host) for host in configured} - stored.keys()
     for proxy in topology.proxies:
@@ -176,6 +182,7 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
 
 
 def describe_failure(component: Component, failure: RehearsalFailure) -> Finding:
+    """Return the alarm for a rehearsal that ``component`` reports as failed."""
     place = f"on {component.host}, " if component.kind is ComponentKind.PROXY and component.host else ""
     message = place + failure.message
     return Finding("rehearsal_failed", Severity.ALARM, message, failure.error, failure.hint, component.subject)

@@ -29,7 +29,10 @@ POLICY_COPY_PATH = "/policy-copy"
 
 @dataclass(frozen=True, slots=True, order=True)
 class PolicyCopy(JsonRecord):
-    """A policy in JSON. The newest copy sorts last; the DCS's revisions start again only with a new epoch."""
+    """An agent's copy of the policy, as JSON text, from which the policy is restored if etcd has lost it.
+
+    Copies sort by epoch and then by etcd's revision, so the newest is last. Revisions restart only with a new epoch.
+    """
 
     epoch: int
     revision: int
@@ -62,6 +65,7 @@ class RebuildInput:
     witnesses: tuple[str, ...]
     reports: Mapping[str, NodeReport | None]
     ignored: frozenset[str] = frozenset()
+    """The nodes that the operator has excluded with ``--ignore``. Their WAL is not compared."""
     existing_state: ClusterState | None = None
     region: Region | None = None
     """Set from the reports, like the voters."""
@@ -86,6 +90,10 @@ class RebuildRefusal:
 
 
 def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
+    """Return the cluster state to write, or the reasons why none may be written.
+
+    The epoch of the new state is above every promised epoch and every timeline that the reports show.
+    """
     declared = inputs.data_nodes
     inputs = _apply_newest_membership(inputs)
     known = {name: r for name in inputs.data_nodes if (r := inputs.reports.get(name)) is not None}

@@ -1,4 +1,9 @@
-"""Conditions for discarding a standby's WAL while an election could still need it (docs/internals/protocol.md)."""
+"""Conditions for discarding a standby's WAL while an election could still need it (docs/internals/protocol.md).
+
+A rewind or a clone removes WAL from a node, and makes it a new member. While that node is in the committed quorum, a
+later election may be unable to complete without it. A diverged node therefore normally waits until a primary serves and
+has removed it from the quorum (`may_rebuild`). `should_discard_wal` is the exception during a promotion.
+"""
 
 from holdfast.core.model.cluster_state import ClusterState, Member
 from holdfast.core.model.node_report import NodeReport

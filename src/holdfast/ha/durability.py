@@ -1,4 +1,10 @@
-"""Quorum size, and the leader lease under asynchronous replication (docs/concepts/durability.md)."""
+"""Quorum size, and the leader lease under asynchronous replication (docs/concepts/durability.md).
+
+Under synchronous replication, an election fences the primary by taking its standbys away. An asynchronous primary needs
+no standby, so it may run only while it holds a lease (Gray and Cheriton, "Leases", SOSP 1989). It renews the lease in
+the DCS or, while that is unavailable, by grants from the voters. An election that the primary does not join revokes the
+lease and waits until it has expired.
+"""
 
 from dataclasses import dataclass
 
@@ -35,6 +41,7 @@ class WalLossLimit:
 
 
 def is_async(quorum: Quorum | None) -> bool:
+    """Return whether commits wait for no standby. An unknown quorum (None) does not count as asynchronous."""
     return quorum is not None and quorum.num_sync == 0
 
 
@@ -48,6 +55,7 @@ def needs_lease(o: Observation) -> bool:
 
 
 def holds_lease(o: Observation) -> bool:
+    """Return whether this primary's lease is valid, with enough time left to kill the server before it expires."""
     return o.leased_until_ms is not None and o.now_ms < o.leased_until_ms
 
 
@@ -88,6 +96,7 @@ def may_have_granted_lease(node: str, state: ClusterState | None, lease: LeaseRe
 
 
 def is_lease_revoked(o: Observation, state: ClusterState) -> bool:
+    """Return whether an election since the committed epoch has ended the renewals. The lease may not have expired."""
     return o.lease is not None and o.lease.revoked and o.lease.epoch > state.committed.epoch
 
 

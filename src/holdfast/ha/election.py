@@ -7,6 +7,10 @@ Several voters decide at once, and a compare-and-swap of the cluster state admit
 - With synchronous replication, a candidate is chosen only when the former primary can acknowledge no more commits, and
   only if it has every acknowledged one. Timeouts decide when to try, and never whether that is so.
 - The previous quorum remains in force until the candidate has passed its barrier.
+
+`coordinate` is the entry point. `detect_trigger` reduces the observation to one `CoordinationTrigger`, and
+`COORDINATION_TABLE` maps that and the phase to a rule. A failover moves the cluster state from ``serving`` to
+``electing`` (`OpenEpoch`) and to ``promoting`` (`ChooseCandidate`). The candidate itself returns it to ``serving``.
 """
 
 from collections.abc import Callable
@@ -55,7 +59,7 @@ class CoordinationTrigger(StrEnum):
     CANDIDATE_READY = "candidate_ready"
     """A participant can be promoted safely."""
     STALLED = "stalled"
-    """The phase has timed out."""
+    """The election, the promotion or a switchover has timed out."""
     PAIRED = "paired"
     """Nothing else applies, and the cluster has another region."""
     REGION_REPLACED = "region_replaced"
@@ -63,11 +67,12 @@ class CoordinationTrigger(StrEnum):
     REGION_DEMOTED = "region_demoted"
     """The other region has stepped down in a switchover."""
     RELAY_FAILED = "relay_failed"
+    """In a standby region, the relay has been down for long enough, and this node is its best replacement."""
 
 
 @dataclass(frozen=True, slots=True)
 class CoordinationRule:
-    """One row of `COORDINATION_TABLE`."""
+    """One row of `COORDINATION_TABLE`. ``next_phase`` is the phase to which its actions may move the cluster."""
 
     id: str
     description: str
@@ -133,7 +138,12 @@ def _is_eligible(report: NodeReport, state: ClusterState) -> bool:
 
 
 def prevote_passes(o: Observation, state: ClusterState, available: frozenset[Member]) -> bool:
-    """Return whether an election now would have enough participants to choose a candidate and confirm its barrier."""
+    """Return whether an election now would have enough participants to choose a candidate and confirm its barrier.
+
+    ``available`` are the members that would join it. This check is the *pre-vote*, like that of Raft (Ongaro,
+    "Consensus: Bridging Theory and Practice", section 9.6). An election stops the present primary, so one that cannot
+    complete would make the outage worse.
+    """
     if state.may_serve_alone and state.committed.leader in available:
         return True
     if state.has_sole_copy:
@@ -157,9 +167,9 @@ def _is_within_lag(o: Observation, state: ClusterState, member: Member) -> bool:
 
 
 def _try_open_epoch(o: Observation, state: ClusterState, reason: str, summary: str) -> tuple[Action, ...]:
-    """Start an election if the pre-vote passes.
+    """Start an election if the pre-vote passes. Otherwise poll the peers again, or report what is missing.
 
-    ``summary`` is shown while it does not, and must be stable over time.
+    ``reason`` is for the event log. ``summary`` is shown while the failover is blocked, and must not change with time.
     """
     since_ms = o.suspected_since_ms if o.suspected_since_ms is not None else o.now_ms
     if prevote_passes(o, state, find_available_members(o, state, since_ms)):
@@ -226,6 +236,7 @@ def _on_stalled(o: Observation, state: ClusterState) -> tuple[Action, ...]:
 
 
 def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice | None:
+    """Return the participant of this epoch that could be promoted now, or None while there is none."""
     participants = [r for r in o.participants if r.epoch == state.epoch and region.may_be_elected(state, r)]
     if (forced := state.forced_candidate) is not None:
         has_joined = any(r.member == forced and r.epoch == state.epoch for r in o.participants)
@@ -377,7 +388,12 @@ def switchover_timeout_ms(o: Observation) -> int:
 
 
 def is_leader_suspected(o: Observation, state: ClusterState) -> bool:
-    """Return whether enough voters report that the primary or candidate has failed."""
+    """Return whether enough voters report that the primary or candidate has failed.
+
+    That takes a majority of all voters, with recent reports about this epoch. The agent of the failed server decides
+    alone if that server is not running. Votes do not count for ``failover_cooldown_ms`` after a change of the primary
+    or the end of a pause.
+    """
     subject = o.leader_or_candidate
     health_status = o.health_status
     if subject is None or health_status is None or health_status.member != subject:
@@ -409,6 +425,7 @@ def _votes_for_failover(health_status: HealthStatus | None, subject: Member, sta
 
 
 def detect_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
+    """Return the condition that, together with the phase, selects a rule of `COORDINATION_TABLE`."""
     if region.is_replaced(o):
         return CoordinationTrigger.REGION_REPLACED
     match state.phase:
@@ -453,7 +470,10 @@ def _check_phase_timeout(o: Observation, state: ClusterState) -> CoordinationTri
 
 
 def coordinate(o: Observation) -> CoordinationDecision | None:
-    """Return this voter's decision; None if it is not a voter, is paused or has no valid cluster state."""
+    """Return this voter's decision; None if it is not a voter, is paused or has no valid cluster state.
+
+    Raises `ProtocolViolationError` if the table has no rule for the phase and the trigger.
+    """
     state = o.cluster_state
     if state is None or o.state_problem is not None or o.node not in state.voters:
         return None

@@ -127,6 +127,7 @@ def _explain_missing_participants(
 
 
 def describe_missing_member(member: Member, responding: RespondingNodes, rebuilding: Collection[str]) -> str:
+    """Return a clause that says why ``member`` cannot join an election, such as ``n2 does not answer``."""
     node = member.node
     if node not in responding:
         return f"{node} does not answer"

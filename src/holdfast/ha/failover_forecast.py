@@ -101,6 +101,7 @@ class ClusterSnapshot:
 
 
 def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
+    """Predict the effect of losing the primary and each standby. In a standby region, predict its promotion."""
     state = snapshot.cluster_state
     if (region := summarize_region(state, snapshot.reports)) is not None and region.role is not RegionRole.PRIMARY:
         return ClusterForecast(None, _forecast_region_promotion(snapshot, region), (), region=region)

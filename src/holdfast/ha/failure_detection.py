@@ -1,6 +1,11 @@
 """Assessment of the primary's health from evidence (docs/concepts/failure-detection.md).
 
 The first matching rule decides. Neither overload with progress nor stalled replication causes a failover.
+
+Every voter makes its own assessment: `assess_local` on the primary's node, and `assess_peer` elsewhere. The rules are
+`LOCAL_RULES` and `PEER_RULES` at the end of the module, in the order in which they are tried. An assessment is only a
+vote, which `holdfast.ha.election.is_leader_suspected` counts. A wrong one can cause a needless failover, but under
+synchronous replication it cannot lose an acknowledged commit.
 """
 
 from collections.abc import Callable
@@ -39,6 +44,7 @@ UPGRADE_GOAL = "upgrade"
 SERVING_RULE = "serve.steady"
 """The rule of an agent that finds nothing to correct in its primary."""
 BARRIER_REASON = "has the barrier set"
+"""The `SqlProbeState.unwritable_reason` of a primary that acknowledges no commit because of the barrier."""
 _OPENING_FACTOR = 5
 """Multiple of `hang_timeout_ms` for which an agent that has yet to remove the barrier may be silent."""
 _NO_SPACE = ("No space left on device", "Disk quota exceeded")
@@ -73,7 +79,7 @@ class DetectionRule:
 
 
 def assess_peer(member: Member, epoch: int, evidence: HealthEvidence) -> HealthStatus:
-    """Assess a primary on another node."""
+    """Assess ``member``, the primary or candidate of ``epoch`` on another node, by the first matching peer rule."""
     case = DetectionInput(member, evidence, evidence.health, evidence.agent_age_ms or 0)
     return _apply_rules(PEER_RULES, case, epoch, collect_evidence(evidence))
 
@@ -87,7 +93,11 @@ def assess_local(
     *,
     in_switchover: bool = False,
 ) -> HealthStatus:
-    """Assess the local primary. A stopped server is dead unless it has not been started or is in a switchover."""
+    """Assess ``member``, the primary or candidate of ``epoch`` on this node.
+
+    A stopped server is dead, unless it was stopped for a switchover or this agent has not yet seen it running
+    (``seen_alive``).
+    """
 
     def build_status(rule: str, kind: HealthState, evidence: str) -> HealthStatus:
         return HealthStatus(member, epoch, kind, evidence, rule, evidence_items)
@@ -406,7 +416,7 @@ def _check_replication_stall(case: DetectionInput) -> str | None:
 
 
 def _check_errors(case: DetectionInput) -> str | None:
-    """Match without a vote: only its own agent can tell whether another node would do better (`repair_ladder`)."""
+    """Match failing commits or logins. This is no vote: the primary's own agent decides, in `repair_ladder`."""
     if case.health is None:
         return None
     if (error := case.health.local_heartbeat.error or case.health.quorum_heartbeat.error) is not None:

@@ -40,6 +40,7 @@ class ClusterTolerance:
 
     summary: FaultTolerance
     hosts: tuple[LossForecast, ...] = ()
+    """The effect of losing each host."""
     zones: tuple[LossForecast, ...] = ()
     size_limit: Finding | None = None
     """Set if the declared members and policy, and no fault, are the reason why a host must not fail."""

@@ -1,6 +1,9 @@
 """Fencing of a first host that returns from a snapshot taken before its cluster grew (docs/admin/growth.md).
 
 That host has its own etcd, needs no standby and polls no other member, so the others have to tell it.
+
+A node that finds a peer with such an old cluster state sends it a `MemberAnnouncement`. The receiver then has the
+problem `ClusterStateProblem.PREDATES_GROWTH`, which stops its primary.
 """
 
 from dataclasses import dataclass

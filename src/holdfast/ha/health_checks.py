@@ -2,6 +2,9 @@
 
 The checks measure progress rather than amounts, so that a busy cluster raises no alarm. Their findings inform the
 operator, can refuse a switchover and are evidence for repairs; no election depends on them.
+
+Each voter checks its own node. The assessment of the primary, which starts a failover, is in
+`holdfast.ha.failure_detection`.
 """
 
 import math
@@ -132,7 +135,7 @@ _TEXTS = {
 }
 
 CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
-"""The voter can neither open an epoch nor join one."""
+"""Codes of the findings with which a voter can neither open an epoch nor join one."""
 CANNOT_PARTICIPATE = CANNOT_VOTE | {
     _C.WAL_RECEIVE_STALLED,
     _C.REPLAY_STALLED,
@@ -144,7 +147,7 @@ CANNOT_PARTICIPATE = CANNOT_VOTE | {
     _C.SERVER_FAILING,
     "tablespace_missing",
 }
-"""A failover cannot rely on the standby. Pauses and conflicts are not included, because an election ends them."""
+"""Codes with which a failover cannot rely on a standby. An election ends replay pauses and conflicts by itself."""
 STALE_DATA = frozenset(
     {
         _C.WAL_RECEIVE_STALLED,
@@ -156,7 +159,7 @@ STALE_DATA = frozenset(
         _C.REPLAY_BACKLOG,
     }
 )
-"""The standby does not keep up with the primary."""
+"""Codes of the findings with which a standby does not keep up with the primary."""
 
 
 def describe_unreachable_peers(names: Collection[str]) -> Finding:

@@ -1,4 +1,8 @@
-"""An observer's evidence about the primary, and its description for operators."""
+"""The input of `holdfast.ha.failure_detection`, and its description for operators.
+
+An *observer* is the voter that collects the evidence. It has up to three paths to the primary: the primary's agent, SQL
+connections, and the replication connection of its own standby.
+"""
 
 from dataclasses import dataclass
 
@@ -16,7 +20,10 @@ _EMPTY_PEER = PeerState()
 
 @dataclass(frozen=True, slots=True)
 class SqlProbeState:
-    """Results of the observer's connections to the primary. Times are monotonic."""
+    """Results of the observer's SQL connections to the primary: new logins, and one persistent connection.
+
+    Latencies are durations, and the other ``_ms`` fields are readings of the observer's monotonic clock.
+    """
 
     responded_ms: int | None = None
     refused_ms: int | None = None
@@ -44,12 +51,14 @@ class HealthEvidence:
     timeouts: Timeouts
     thresholds: Thresholds = _DEFAULT_THRESHOLDS
     agent: PeerState = _EMPTY_PEER
+    """The observer's polls of the primary's agent."""
     sql: SqlProbeState = _EMPTY_PROBE
     local_health: NodeHealth | None = None
     """Measurements of the observer's own node, including its WAL receipt."""
     proxies: tuple[ProxyHealthReport, ...] = ()
     standby_has_free_space: bool = False
     is_candidate: bool = False
+    """True if the observed node is still being promoted."""
     resumed_ms: int = 0
     """Time at which the observer last resumed from a suspension, or 0."""
 

@@ -87,6 +87,7 @@ class IdleDetector:
 
 
 def has_settled(o: Observation, disturbed_ms: int) -> bool:
+    """Return whether enough time has passed since the last disturbance, at ``disturbed_ms``, to become idle."""
     return o.now_ms - disturbed_ms >= _SETTLE_HEARTBEATS * o.timeouts.heartbeat_interval_ms
 
 

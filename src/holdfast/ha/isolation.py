@@ -2,6 +2,12 @@
 
 No node is isolated during an election, and replication stays allowed while the node is in the quorum, so that a second
 failover can use it.
+
+Three measures are decided here, none of which is needed to preserve acknowledged commits:
+
+- The former primary's own agent restricts who may connect to it (`decide_access_level`).
+- The new primary runs ``isolation.command`` against that node (`next_fence_request`).
+- The new primary runs ``fencing.command``, unless that has succeeded or the node has stepped down (`decide_fencing`).
 """
 
 from collections.abc import Mapping
@@ -74,6 +80,7 @@ def decide_access_level(history: LeadershipHistory, o: Observation) -> AccessLev
 
 
 def explain_isolation_end(o: Observation) -> str:
+    """Return the reason why this node is no longer isolated, as a clause for a message."""
     state = o.cluster_state
     if state is None or state.leader is None:
         return (
@@ -123,6 +130,7 @@ class FencingAction(Enum):
     WAIT = auto()
     RUN = auto()
     SETTLE = auto()
+    """Record that the command has succeeded or is not needed."""
 
 
 def has_stepped_down(deposed: DeposedLeader, o: Observation) -> bool:
@@ -138,7 +146,11 @@ def has_stepped_down(deposed: DeposedLeader, o: Observation) -> bool:
 def decide_fencing(
     deposed: DeposedLeader, record: FencingRecord, o: Observation, pending_ms: int, command_timeout_ms: float
 ) -> FencingAction:
-    """Decide about a former primary whose fencing this primary has known to be open for ``pending_ms``."""
+    """Return the primary's next step against ``deposed``, whose fencing has been outstanding for ``pending_ms``.
+
+    The voter that started the failover (``record.runner``) runs the command first. The primary takes over if that voter
+    stops responding, or after ``command_timeout_ms``.
+    """
     is_settled = record.is_settled and record.epoch >= deposed.epoch
     if is_settled or has_stepped_down(deposed, o):
         return FencingAction.SETTLE

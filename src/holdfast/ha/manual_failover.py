@@ -1,4 +1,9 @@
-"""Decisions of ``holdfast failover`` (docs/runbooks/majority-loss.md). A refusal raises `HoldfastError`."""
+"""Decisions of ``holdfast failover`` (docs/runbooks/majority-loss.md). A refusal raises `HoldfastError`.
+
+`plan_election` starts an ordinary election without waiting for votes. `plan_forced_failover` names a survivor without
+one, and so may lose acknowledged commits. It writes a cluster state with a *forced epoch*, far above all known epochs.
+By that number, `check_forced_epoch` lets each agent recognize that its own cluster state has been superseded.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -281,6 +286,7 @@ def describe_absence(target: str, absent: str) -> tuple[str, ...]:
 
 
 def describe_region_risk(peer: str) -> str:
+    """Return the risk of a forced failover in a cluster that is paired with the region ``peer``."""
     return (
         f"the other region ({peer}) may have newer WAL, and then needs `holdfast region rejoin`; if it has been "
         "promoted and is unreachable, both regions accept writes"

@@ -1,4 +1,8 @@
-"""Rules for adding, removing and reinitializing a node (docs/internals/protocol.md, "Changing the members")."""
+"""Rules for adding, removing and reinitializing a node (docs/internals/protocol.md, "Changing the members").
+
+A change has two steps. `plan_node_change` checks the request, which is then stored as the cluster state's one pending
+change. `plan_completion` ends it once that is safe, for example when the quorum no longer names a removed node.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -147,7 +151,7 @@ def check_replication_capacity(primary: str, free: Mapping[str, int]) -> None:
 
 
 def may_undo_growth(state: ClusterState, node: str) -> bool:
-    """Return whether a cluster that began with one node does not rely on this addition yet."""
+    """Return whether ``node`` can be removed without checks, because only the first node has ever held commits."""
     holders = (state.committed.leader, *state.committed.quorum.members)
     return state.has_sole_copy and all(member.node != node for member in holders)
 

@@ -1,4 +1,8 @@
-"""The complete input of a decision. Times are monotonic milliseconds."""
+"""The complete input of a decision: the local server, the peers' reports and the contents of the DCS.
+
+A field that ends in ``_ms`` is a reading of this process's monotonic clock in milliseconds, unless it is described as a
+duration. Any part of an observation may already be outdated when the resulting actions run.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -102,13 +106,18 @@ class Observation:
     node: str
     timeouts: Timeouts
     member: Member | None
+    """The local data directory; None on a witness, and on a node that has none."""
     promised_epoch: int
+    """The highest epoch that this node has stored. It never again streams from the primary of a lower one."""
     cluster_id: str | None
+    """The cluster that this node belongs to according to its own disk; None before it has joined one."""
     server: ServerView
     persisted_version: ClusterStateVersion = (0, 0)
     """Newest cluster state version stored on local disk."""
     rebuilding: bool = False
+    """True while a clone or a rewind changes the data directory."""
     stopped_end_of_wal: WalPosition | None = None
+    """The end of WAL of the stopped server; None while it runs, and until `ReadEndOfWal` has completed."""
     may_demote: bool = True
     """False if the stopped server may have a logical slot or unlogged rows that its switchover must not lose."""
     stopped_ms: int | None = None
@@ -117,7 +126,7 @@ class Observation:
     """True if this agent process has seen the local server running."""
     unresponsive_since_ms: int | None = None
     max_unresponsive_ms: int = 0
-    """Time after which an unresponsive standby is killed, if above `Timeouts.hang_timeout_ms`."""
+    """Duration after which an unresponsive standby is killed, if above `Timeouts.hang_timeout_ms`."""
     slowdown: int = 1
     """Factor by which ``timeouts`` have been extended because a node is short of CPU time."""
     leader_address: str | None = None
@@ -131,7 +140,7 @@ class Observation:
     is_unfit: bool = False
     """See `RepairReport.is_unfit`."""
     needs_restart: bool = False
-    """True if the ladder asks for the server to be stopped. The usual rules then restart or replace it."""
+    """True if `holdfast.ha.repair_ladder` asks for a stop. The usual rules then restart or replace the server."""
     is_repairing: bool = False
     """True from the beginning of a step of that ladder until its outcome is known."""
     has_followed_leader: bool = False
@@ -141,22 +150,29 @@ class Observation:
     quorum_applied_lsn: Lsn | None = None
     """An LSN read after the last change of ``synchronous_standby_names`` took effect."""
     bootstrap_requested: bool = False
+    """True if this node is to create the cluster, provided that there is no cluster state."""
     cluster_state: ClusterState | None = None
+    """The agent's copy of the cluster state; None if there is none. It is valid only without a ``state_problem``."""
     cluster_state_revision: int = 0
     """Revision against which a resulting compare-and-swap must be made."""
     state_problem: ClusterStateProblem | None = None
     participants: tuple[ElectionParticipant, ...] = ()
+    """The records that nodes have published on joining an election."""
     phase_since_ms: int = 0
+    """Time at which this agent first saw the present epoch and phase."""
     progress_ms: int = 0
     """Time of the last progress in this phase: its start, a new participant, replay or barrier replication."""
     candidate_ready_since_ms: int | None = None
     """Time since which the election has had enough participants."""
     last_failover_ms: int | None = None
+    """Time at which this agent last saw a new primary begin to serve, whether after a failover or a switchover."""
     pause_ended_ms: int | None = None
     suspected_since_ms: int | None = None
     """Time since which enough voters have reported a failure in this phase."""
     peers: Mapping[str, PeerState] = field(default_factory=dict)
+    """The other agents and witnesses, by name."""
     health_status: HealthStatus | None = None
+    """This voter's own assessment of `leader_or_candidate`, from `holdfast.ha.failure_detection`."""
     last_streamed_ms: Mapping[Member, int] = field(default_factory=dict)
     """On the primary: time at which each member was last seen streaming."""
     proxy_epochs: Mapping[str, int] = field(default_factory=dict)
@@ -165,6 +181,7 @@ class Observation:
     approved_epoch: int | None = None
     """Epoch whose primary the operator has allowed to be replaced."""
     lease: LeaseRecord | None = None
+    """The leader lease in the DCS, which matters only under asynchronous replication."""
     lease_renewed_ms: int | None = None
     """Time at which this agent saw the last renewal, or resumed watching if it may have missed one."""
     leased_until_ms: int | None = None
@@ -244,13 +261,17 @@ class Observation:
 
     @property
     def has_foreign_wal(self) -> bool:
-        """True if the standby was promoted outside Holdfast, unless the operator has rebuilt the cluster around it."""
+        """True if the local WAL is not the cluster's, because the standby was promoted outside Holdfast.
+
+        It is false if the operator has since rebuilt the cluster state with this node as the primary.
+        """
         state = self.cluster_state
         is_leader = state is not None and state.relay is None and state.committed.leader == self.member
         return self.server.promoted_externally and not is_leader
 
     @property
     def flush_lsns(self) -> Mapping[Member, Lsn]:
+        """On a primary, the flush LSN that each connected standby has confirmed."""
         return {r.member: r.flush_lsn for r in self.server.replicas if r.flush_lsn is not None}
 
     def find_participant(self, member: Member | None) -> ElectionParticipant | None:

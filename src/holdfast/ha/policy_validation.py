@@ -7,7 +7,10 @@ from holdfast.ha.zones import ZoneRule
 
 
 def validate_policy(policy: Policy, voters: Sequence[str], witnesses: Sequence[str] = ()) -> list[str]:
-    """Return the problems of a policy, each with a hint; empty if it may be set."""
+    """Return the problems of a policy, each with a hint; empty if it may be set.
+
+    ``voters`` are the data nodes only, without the ``witnesses``.
+    """
     problems = [
         f"policy nodes.{name}: there is no such node (the nodes are {', '.join(voters)})"
         for name in sorted(policy.nodes)

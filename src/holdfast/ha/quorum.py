@@ -3,6 +3,8 @@
 Elections rely on the quorum in the DCS, but commits wait for the one in PostgreSQL, and the two cannot change together.
 Every step therefore keeps this invariant: each acknowledged commit is on enough standbys to satisfy the quorum in the
 DCS. A stronger quorum reaches the DCS last, once its standbys have the earlier WAL; a weaker one reaches it first.
+
+Both quorums have the form ``ANY num_sync (members)`` (PostgreSQL manual, "Synchronous Replication").
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -13,6 +15,7 @@ from holdfast.core.model.lsn import Lsn
 
 
 def default_num_sync(size: int) -> int:
+    """Return half of ``size`` standbys, rounded up. Together with the primary, they are a majority of the nodes."""
     return (size + 1) // 2
 
 
@@ -22,11 +25,16 @@ def implies(stronger: Quorum, weaker: Quorum) -> bool:
 
 
 def is_flushed_by_quorum(quorum: Quorum, flush_lsns: Mapping[Member, Lsn], lsn: Lsn) -> bool:
+    """Return whether ``num_sync`` members have flushed WAL up to ``lsn``. This always holds if ``num_sync`` is 0."""
     return sum(flush_lsns.get(member, Lsn(0)) >= lsn for member in quorum.members) >= quorum.num_sync
 
 
 def has_enough_standbys(committed: LeaderConfiguration, participants: Collection[Member]) -> bool:
-    """Return whether the participants intersect every set of standbys that could have confirmed a commit."""
+    """Return whether the participants intersect every set of standbys that could have confirmed a commit.
+
+    One of them then has every acknowledged commit, and the others are too few to confirm another. With ``ANY 1`` of two
+    standbys, both must take part; with ``ANY 2`` of three, two must.
+    """
     return len(committed.quorum.members & frozenset(participants)) >= committed.quorum.participants_needed
 
 
@@ -130,6 +138,10 @@ class FaultTolerance:
 def compute_fault_tolerance(
     quorum: Quorum, streaming: Collection[Member], *, may_degrade: bool = False
 ) -> FaultTolerance:
+    """Return the tolerance of ``quorum`` alone. `holdfast.ha.fault_tolerance` adds etcd, the voters and the proxies.
+
+    ``may_degrade`` is true if the policy lets a primary commit without a standby.
+    """
     present = len(quorum.members & frozenset(streaming))
     # One standby is promoted, and another must confirm its barrier unless it may serve alone.
     survives_primary = quorum.num_sync >= 1 and present >= max(quorum.participants_needed, 1 if may_degrade else 2)

@@ -1,4 +1,9 @@
-"""Read leases, which keep proxies from returning results of a replaced primary (docs/internals/protocol.md)."""
+"""Read leases, which keep proxies from returning results of a replaced primary (docs/internals/protocol.md).
+
+A replaced primary can acknowledge no commit, but it may still answer reads, with data that lacks its successor's
+commits. A proxy therefore returns its results only for a limited time after the last proof that it is the primary. A
+candidate enables writes only when no such time can still be running.
+"""
 
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.node_health import HeartbeatStats

@@ -1,4 +1,9 @@
-"""Rules for a pair of regions: the relay, its upstream, and changes of role (docs/internals/regions.md)."""
+"""Rules for a pair of regions: the relay, its upstream, and changes of role (docs/internals/regions.md).
+
+Each region is a cluster with its own etcd. The *term* in its `Region` tells which of the two may have a primary, and
+the higher term prevails. In the standby region, the *relay* streams from the other region, and the other nodes from the
+relay. `holdfast.ha.election` and `holdfast.ha.state_table` call these rules.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass, replace
@@ -45,6 +50,7 @@ class RegionNode:
 
 
 def get_remote_region(o: Observation) -> Region | None:
+    """Return the `Region` in the other region's cluster state; None if that is not known."""
     return None if o.remote is None else o.remote.region.state.region
 
 
@@ -108,6 +114,7 @@ def _parse_upstream(region: Region, address: str) -> Upstream:
 
 
 def has_reached(position: WalPosition | None, required: WalPosition) -> bool:
+    """Return whether ``position`` is known, is on the timeline of ``required``, and is at or beyond it."""
     return position is not None and position.timeline == required.timeline and position.lsn >= required.lsn
 
 
@@ -128,6 +135,7 @@ def is_on_remote_history(o: Observation) -> bool | None:
 
 
 def get_fresh_report(o: Observation, node: str | None) -> NodeReport | None:
+    """Return the last report of a peer in this cluster, unless it is older than `max_report_age_ms`."""
     peer = o.peers.get(node or "")
     fresh_ms = max_report_age_ms(o.timeouts)
     return peer.report if peer and peer.responded_ms is not None and o.now_ms - peer.responded_ms <= fresh_ms else None
@@ -218,6 +226,7 @@ def should_become_relay(o: Observation, state: ClusterState) -> bool:
 
 
 def become_relay(o: Observation, state: ClusterState) -> tuple[Action, ...]:
+    """Return the change of the cluster state that makes this node the relay."""
     assert state.region is not None
     new = state.with_relay(o.member or Member(o.node, NO_INCARNATION), state.committed.epoch, state.region)
     return (UpdateRegion(new, "region.relay_changed", {"relay": o.node, "previous": state.committed.leader.node}),)
@@ -258,6 +267,7 @@ def build_fencing(state: ClusterState, region: Region, term: int) -> UpdateRegio
 
 
 def fence_region(o: Observation, state: ClusterState) -> tuple[Action, ...]:
+    """Return the change that fences this region, with the term that the other one has reported."""
     remote = get_remote_region(o)
     return (build_fencing(state, state.region, remote.term),) if state.region and remote else ()
 
@@ -317,7 +327,10 @@ def find_promotion_blocker(o: Observation, state: ClusterState) -> str | None:
 def build_promotion(
     o: Observation, state: ClusterState, candidate: RegionNode, others: Collection[RegionNode], fencing: str
 ) -> UpdateRegion:
-    """Return the change that promotes ``candidate``. Any one of ``others`` may replace it if its promotion fails."""
+    """Return the change that promotes ``candidate``. Any one of ``others`` may replace it if its promotion fails.
+
+    ``fencing`` says how the operator has fenced the other region. It is empty in a switchover.
+    """
     assert state.region is not None
     remote_term, remote_epoch, _ = (0, 0, 0) if o.remote is None else o.remote.region.version
     # The operator's promotion skips the term of a switchover, which the proxies take to have lost nothing.

@@ -1,4 +1,8 @@
-"""Back-off and alarms for actions that fail, and for repairs that succeed without taking effect."""
+"""Back-off and alarms for actions that fail, and for repairs that succeed without taking effect.
+
+The rules request an action again for as long as it is needed, and the HA loop asks `ActionBackoff` before each attempt.
+`holdfast.ha.repair_ladder` decides on another remedy when repetition does not help.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -77,7 +81,11 @@ class ActionBackoff:
             self._alarm = None
 
     def admit(self, kind: ActionType, now_ms: int) -> bool:
-        """Return whether a required action may be attempted now. A repair that is required again had no effect."""
+        """Return whether an action that a rule requests may be attempted now.
+
+        A repair that is requested again after it has succeeded had no effect, so it too is delayed after some
+        repetitions.
+        """
         attempts = self._attempts.get(kind)
         if attempts is None:
             return True
@@ -176,6 +184,7 @@ def find_blocked_rebuild(o: Observation) -> Iterator[Finding]:
 
 
 def describe_blocked_rebuild(cause: str) -> Finding:
+    """Return the alarm of a standby that the quorum cannot release. ``cause`` is a sentence without its period."""
     return Finding(
         "rebuild_blocked",
         Severity.ALARM,

@@ -1,10 +1,11 @@
 """The repair of a server that does not do its job while its peers do (docs/internals/repairs.md).
 
-A standby is restarted, and cloned if it still fails. A primary is stopped, which starts an ordinary failover, and is
-then treated like any standby. The step depends on the outcome of the previous ones.
+The *ladder* is the sequence of increasingly drastic steps for a `Symptom`. A standby is restarted, and cloned if it
+still fails. A primary is stopped, which starts an ordinary failover, and is then treated like any standby.
 
 A step needs positive evidence that the fault is in this server, and that the step can remove it without a loss.
-Otherwise the symptom is only reported.
+Otherwise one of the `GUARDS` holds, and the symptom is only reported. One node is repaired at a time: the primary or
+relay names it in its report, which gives that node the *turn*. `RepairLadder.observe` is the entry point.
 
 The ladder only asks for a step. The election decides which node has every commit, and the state table whether a data
 directory may be discarded, so no commit depends on this state, which is lost when the agent exits.
@@ -54,6 +55,7 @@ class RepairStep(StrEnum):
 
     RESTART = "restart"
     REPLACE = "replace"
+    """Stop the primary, so that a failover replaces it."""
     CLONE = "clone"
 
 
@@ -115,17 +117,19 @@ class RepairCase:
     symptom: Symptom
     step: RepairStep
     is_step_spent: bool
+    """True if the step has been taken as often as allowed since the server last worked for long."""
     has_clone_failed: bool
     is_source_proven: bool
     """True if no trial of the source has failed for as long as the symptom needs to be attributed to this server."""
     has_begun: bool
+    """True if the step is already being carried out."""
     has_followed_leader: bool
 
 
 def is_refusal(sqlstate: str) -> bool:
-    """Return whether a failed login is no evidence against the server.
+    """Return whether a login that has failed with ``sqlstate`` was merely refused, and is no evidence of damage.
 
-    An unknown error is none, because the owner of a database can cause some with ALTER DATABASE ... SET.
+    An unknown error counts as a refusal, because the owner of a database can cause some with ALTER DATABASE ... SET.
     """
     return not sqlstate.startswith(_DAMAGE_CLASSES + _FILE_ERRORS)
 
@@ -301,10 +305,12 @@ class RepairLadder:
         self._unfinished_starts = 0
 
     def on_rewound(self) -> None:
+        """Record a rewind. If the standby does not work afterwards, the next step is a clone."""
         self._is_rewound = True
         self._forget_data_directory()
 
     def on_cloned(self) -> None:
+        """Record that the data directory was replaced, whether for a repair or for another reason."""
         if self.step is RepairStep.CLONE:
             self._taken |= {RepairStep.RESTART, RepairStep.CLONE}
         self._is_rewound = False
@@ -313,7 +319,10 @@ class RepairLadder:
         self._forget_data_directory()
 
     def on_clone_failed(self, error: str, *, has_copied: bool = False) -> None:
-        """Let the server run on its old files. The checks are repeated after a pause, but a copy is not."""
+        """End a clone for a repair, so that the server runs on its old files.
+
+        A clone that a check has refused is tried again after a pause. One that ``has_copied`` data is not.
+        """
         if self.step is RepairStep.CLONE:
             self.step = None
             self._failed_clones += 1

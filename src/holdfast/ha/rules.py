@@ -1,4 +1,14 @@
-"""Rules for a single node and their actions. `state_table` selects the rule that applies."""
+"""Rules for a single node and their actions. `state_table` selects the rule that applies.
+
+Start with the list of rules at the end of the module. A rule returns the next actions only, and none while it has to
+wait. In a failover, the rules apply in this order:
+
+1. ``election.*``: each node stores the new epoch, stops streaming or stops its primary, and publishes its end of WAL.
+2. ``promote.*``: the candidate leaves recovery with the barrier set, while the others follow it (``follow.*``).
+3. ``barrier.*``: it writes a record, waits until its quorum has flushed that, and records itself as the primary.
+4. ``serve.enable-writes``: it replaces the barrier with the quorum, and commits are acknowledged again.
+5. ``rejoin.*``: a node whose WAL has diverged is rewound or cloned.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -71,6 +81,7 @@ def _require_leader(o: Observation) -> Member:
 
 
 def _promise_epoch(o: Observation) -> tuple[Action, ...]:
+    """Store the present epoch unless that has been done. The node then never follows an earlier primary again."""
     epoch = _require_cluster_state(o).epoch
     return (PersistPromisedEpoch(epoch),) if o.promised_epoch < epoch else ()
 
@@ -134,6 +145,7 @@ def _wait_for_quorum(o: Observation) -> tuple[Action, ...]:
 
 
 def _commit_configuration(o: Observation) -> tuple[Action, ...]:
+    """Record the candidate as the primary, once the former one can neither commit nor serve reads through a proxy."""
     quorum = expected_quorum(o)
     if quorum is None:
         raise ProtocolViolationError("a barrier was passed without a quorum")
@@ -142,6 +154,7 @@ def _commit_configuration(o: Observation) -> tuple[Action, ...]:
 
 
 def _restart(o: Observation) -> tuple[Action, ...]:
+    """Start the stopped primary again, after a delay in which the voters may open an election instead."""
     grace_ms = o.timeouts.leader_restart_grace_ms if o.seen_alive else 0
     if not o.seen_alive and _require_cluster_state(o).has_sole_copy:
         # Members that this disk predates need one poll to fail, and one more to announce themselves (`ha.growth`).
@@ -208,6 +221,7 @@ def has_all_wal(o: Observation, successor: NodeReport) -> bool:
 
 
 def _complete_switchover(o: Observation) -> tuple[Action, ...]:
+    """Name the target once it has all WAL of this stopped primary. If that takes too long, start the primary again."""
     state = _require_cluster_state(o)
     if not o.may_demote:
         return _start_primary(o)
@@ -348,6 +362,7 @@ def _no_action(o: Observation) -> tuple[Action, ...]:
 
 
 def _raise_alarm(o: Observation) -> tuple[Action, ...]:
+    """Report the invalid cluster state. Stop the server only if it may be a primary beside another one."""
     alarm = RaiseAlarm(o.state_problem.description if o.state_problem else "the cluster state is not valid")
     may_be_primary = o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE)
     if o.state_problem in FENCING_PROBLEMS and may_be_primary:
@@ -484,3 +499,4 @@ _ALL = (
 )
 
 NODE_RULES = {rule.id: rule for rule in _ALL}
+"""The rules by id. Events name the id of the rule that caused them."""

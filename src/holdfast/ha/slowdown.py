@@ -1,8 +1,9 @@
 """Longer timeouts while a node is short of CPU time (docs/internals/failure-detection.md, "CPU starvation").
 
 A process that waits for a CPU during nine tenths of the time has a slowdown of 10. Each agent reports its slowdown, and
-the timeouts that declare something failed are multiplied by it. This is the rule of a `Deadline` in the form that the
-HA rules need: they keep no state, and judge processes on other hosts.
+the timeouts that declare something failed are multiplied by it. Elsewhere, a `Deadline` serves this purpose by not
+counting the time spent waiting. The HA rules cannot use one, because they keep no state and judge processes on other
+hosts.
 """
 
 from collections import deque

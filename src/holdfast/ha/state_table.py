@@ -1,4 +1,9 @@
-"""The state table, which maps a node's observed state and goal state to a rule.
+"""The state table, which maps a node's observed state and goal state to a rule of `holdfast.ha.rules`.
+
+`decide` is the entry point. The observed state describes the local server, and the goal state what the cluster state
+requires of it. The table is consulted afresh in each iteration, so a sequence of steps is a sequence of observed
+states. An elected standby, for example, has the goal ``promote`` while it passes through ``detached``, ``barrier_set``,
+``barrier_written`` and ``barrier_replicated``. Its goal then becomes ``lead``, and it becomes ``writable``.
 
 A pair that is not in the table raises `ProtocolViolationError`, and the agent fences its server.
 """
@@ -45,11 +50,13 @@ class ObservedState(StrEnum):
     WRONG_UPSTREAM = "wrong_upstream"
     """A standby of another server, or one that does not use its slot."""
     BARRIER_SET = "barrier_set"
-    """A primary whose commits are blocked by the barrier."""
+    """A primary that acknowledges no commit, because it waits for a standby that never connects (`BARRIER_NAME`)."""
     BARRIER_WRITTEN = "barrier_written"
+    """It has also written the barrier record, whose replication proves that the standbys have all earlier WAL."""
     BARRIER_REPLICATED = "barrier_replicated"
     """The quorum has flushed the barrier record."""
     WRITABLE = "writable"
+    """A primary without the barrier."""
     UNRESPONSIVE = "unresponsive"
     MUST_STOP = "must-stop"
     """A running server that cannot be used as it is: it has the wrong parameters, or was promoted externally."""
@@ -66,9 +73,12 @@ class GoalState(StrEnum):
     """The cluster state is not valid for this node."""
     JOIN_ELECTION = "join_election"
     AWAIT_ELECTION = "await_election"
+    """This node has joined the election, and no candidate has been chosen yet."""
     PROMOTE = "promote"
+    """This node is the candidate."""
     FOLLOW_CANDIDATE = "follow_candidate"
     LEAD = "lead"
+    """This node is the primary."""
     VERIFY_WAL = "verify_wal"
     """This node is named as the primary or candidate, but its disk may have gone back in time."""
     REJECT_WAL = "reject_wal"
@@ -104,6 +114,7 @@ class GoalState(StrEnum):
     REGION_DIVERGED = DIVERGED_GOAL
     """The WAL has diverged from the other region's, and may not be discarded."""
     REGION_REJOIN = "region_rejoin"
+    """The WAL has diverged from the other region's, and may be discarded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,6 +340,7 @@ _EXTERNAL_CHANGES: dict[ObservedState, dict[GoalState, str]] = {
         _D.REJOIN: "rejoin.rewind",
     },
 }
+"""Further entries, by observed state, for a server that was changed outside Holdfast."""
 
 STATE_TABLE = {
     **{
@@ -342,9 +354,11 @@ STATE_TABLE = {
         for goal_state, rule in row.items()
     },
 }
+"""The rule for each possible pair of an observed state and a goal state."""
 
 
 def get_observed_state(o: Observation) -> ObservedState:
+    """Classify the local server. A standby is compared with its leader, and a primary with its barrier."""
     server = o.server
     if o.rebuilding:
         return ObservedState.REBUILDING
@@ -387,6 +401,10 @@ def _get_primary_state(o: Observation) -> ObservedState:
 
 
 def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
+    """Return what is required of this node. The conditions are tested in the order of their precedence.
+
+    A fenced region, an invalid cluster state, lost WAL and an expired lease come first, and apply even during a pause.
+    """
     if is_replaced(o) or (o.region is not None and o.region.is_fenced):
         return GoalState.REGION_FENCED  # also while paused, and without a valid cluster state
     if o.state_problem is not None:
@@ -492,7 +510,7 @@ def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:
 
 
 def decide(o: Observation) -> NodeDecision:
-    """Return this node's next actions; raise like `get_rule`."""
+    """Return this node's next actions. Raises `ProtocolViolationError` for a state that no rule covers."""
     observed_state = get_observed_state(o)
     goal_state = get_goal_state(o, observed_state)
     rule = get_rule(observed_state, goal_state)

@@ -1,4 +1,8 @@
-"""The decision when a primary's apply workers may confirm their positions to their publishers."""
+"""The decision when a primary's apply workers may confirm their positions to their publishers.
+
+The publisher of a logical replication subscription does not send a confirmed transaction again. A transaction that is
+confirmed before the quorum has it would therefore be lost in a failover.
+"""
 
 from enum import Enum, auto
 

@@ -1,4 +1,8 @@
-"""Preconditions of a switchover and selection of its target."""
+"""Preconditions of a switchover and selection of its target, which the primary's agent evaluates.
+
+The switchover itself consists of the rules ``switchover.*`` in `holdfast.ha.rules`. It needs no election: the primary
+shuts down, and names the target as the candidate once that has received the shutdown checkpoint.
+"""
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
@@ -33,7 +37,10 @@ def is_switching_away(o: Observation) -> bool:
 
 
 def select_switchover_target(o: Observation, requested: str | None) -> tuple[str | None, str]:
-    """Return the target, or None if the switchover is refused, with the reason for the operator."""
+    """Return the target, or None if the switchover is refused, with the reason for the operator.
+
+    ``requested`` is the operator's choice. Without one, the standby is chosen that would delay the clients least.
+    """
     state = o.cluster_state
     if state is None or state.phase is not EpochPhase.SERVING:
         return None, (
@@ -97,9 +104,10 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
 def select_rehearsed_target(
     o: Observation, requested: str | None, own: RehearsalReport | None, proxies: Collection[ProxyRecord]
 ) -> tuple[str | None, str]:
-    """Select like `select_switchover_target`, but only a target that has passed the rehearsals of what it would need.
+    """Select like `select_switchover_target`, but refuse a target that failed rehearsals show to be unusable.
 
-    ``own`` are the results of this node, the primary.
+    A rehearsal tests a connection or a start before it is needed (`holdfast.core.model.rehearsal`). ``own`` are the
+    results of this node, the primary.
     """
     best, reason = select_switchover_target(o, requested)
     if best is None or o.cluster_state is None:

@@ -1,4 +1,8 @@
-"""Maintenance of the synchronous standbys and the leader lease by the primary (docs/internals/protocol.md)."""
+"""Maintenance of the synchronous standbys and the leader lease by the primary (docs/internals/protocol.md).
+
+The primary derives a target quorum from the policy and from the standbys that stream, and approaches it by the steps of
+`holdfast.ha.quorum`. "Membership" in this module is that of the quorum; `holdfast.ha.membership` changes the voters.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
@@ -42,6 +46,7 @@ class MembershipChange:
 
 
 def plan_membership_change(o: Observation, state: ClusterState) -> MembershipChange | None:
+    """Return the primary's next step towards the target quorum; None if it is reached, or no step is safe yet."""
     in_dcs = state.committed.quorum
     if BARRIER_NAME in (o.server.synchronous_standby_names or ""):
         # The barrier implies every quorum, so the one in the DCS may be relaxed. That may be what lets the barrier be

@@ -1,8 +1,9 @@
 """Verification that a data directory has not gone back in time (docs/internals/protocol.md, "Verified WAL").
 
-A snapshot restores the incarnation together with the data, so nothing on the disk reveals it. A node's WAL is therefore
-*unverified* whenever its server has been stopped without the agent watching, until a comparison with other nodes shows
-that it has every acknowledged commit that it once had. An unverified node neither leads nor vouches for a candidate.
+A disk snapshot restores the incarnation together with the data, so nothing on the disk reveals it. A node's WAL is
+therefore *unverified* whenever its server has been stopped without the agent watching, until a comparison with other
+nodes shows that it has every acknowledged commit that it once had. An unverified node does not start as the primary,
+and counts in an election only if no member is absent (`holdfast.ha.quorum.has_enough_participants`).
 """
 
 from dataclasses import replace
@@ -54,7 +55,11 @@ class WalVerifier:
         self._first_positions.clear()
 
     def observe(self, o: Observation) -> Observation:
-        """Return ``o`` with the results. A primary that needs an election is assessed as failed."""
+        """Return ``o`` with ``is_wal_verified`` and ``standbys_ahead`` set. Call it for every observation.
+
+        If this node is a stopped primary that cannot verify its WAL without an election, the result assesses it as
+        dead.
+        """
         if self._may_have_gone_back(o):
             self.distrust()
         if (end := o.get_end_of_wal()) is not None:
