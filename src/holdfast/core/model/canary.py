@@ -23,6 +23,7 @@ class CanaryRoute(JsonRecord):
 
 
 def find_bucket(duration_ms: float) -> int:
+    """Return the number of the histogram bucket for a duration. The buckets are logarithmic, with 8 per doubling."""
     return round(_BUCKETS_PER_DOUBLING * math.log2(max(duration_ms / _SHORTEST_MS, 1.0)))
 
 

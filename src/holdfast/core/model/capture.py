@@ -1,4 +1,4 @@
-"""What the core tells a feature that copies a failed node before the node is changed."""
+"""The occasions for a capture, which is a diagnostic copy of a failed node that is taken before it is changed."""
 
 from enum import StrEnum
 

@@ -1,4 +1,12 @@
-"""The cluster state, which names the primary and its quorum, and related DCS records (docs/internals/protocol.md)."""
+"""The cluster state, which names the primary and its quorum, and related DCS records (docs/internals/protocol.md).
+
+An *epoch* is the term of one primary, or one attempt to elect one, and its number is that primary's timeline. A
+failover changes the state three times: `ClusterState.open_epoch` starts the election, `ClusterState.with_candidate`
+ends it, and `ClusterState.with_leader` records the new primary. Until the last of these, ``committed`` still describes
+the former primary and its quorum, and so tells which nodes have the acknowledged commits.
+
+A state is immutable. Such methods return the next generation, which the caller writes by compare-and-swap.
+"""
 
 import re
 from dataclasses import dataclass, field, replace
@@ -13,7 +21,10 @@ from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 CLUSTER_STATE_FORMAT = 2
 BARRIER_NAME = "holdfast_barrier"
-"""Name of a synchronous standby that never connects. No commit is acknowledged while PostgreSQL waits for it."""
+"""Name of a synchronous standby that never connects. No commit is acknowledged while PostgreSQL waits for it.
+
+A server whose ``synchronous_standby_names`` has this name is said to have the *barrier* set.
+"""
 
 NODE_NAME = re.compile(r"\A(?=.{1,48}\Z)(?!(?:[^.]*\.){7})[a-z][a-z0-9]*(?:[-.][a-z0-9]+)*\Z")
 """A host name. The limits keep the application name and the slot name within PostgreSQL's 63 bytes."""
@@ -73,7 +84,7 @@ class Quorum:
 
     @property
     def participants_needed(self) -> int:
-        """Number of members that includes at least one copy of every acknowledged commit."""
+        """The number of members that an election needs: any so many have, between them, every acknowledged commit."""
         return len(self.members) - self.num_sync + 1
 
     def __str__(self) -> str:
@@ -117,8 +128,11 @@ class EpochPhase(StrEnum):
     """Phase of the current epoch."""
 
     SERVING = "serving"
+    """The committed leader is the primary."""
     ELECTING = "electing"
+    """The nodes stop streaming and publish their end of WAL. There is no primary."""
     PROMOTING = "promoting"
+    """The candidate is being promoted, and acknowledges no commit yet."""
     STANDBY = "standby"
     """The other region has the primary. ``committed`` names the relay and the timeline that it follows."""
 
@@ -153,6 +167,7 @@ class Region:
 
     @property
     def is_primary(self) -> bool:
+        """True if this region may have a primary, according to the term that it knows."""
         return self.term % REGION_COUNT == self.index
 
     def round_up(self, number: int) -> int:
@@ -217,12 +232,17 @@ class ClusterState(StrictRecord):
 
     cluster: str
     cluster_id: str
+    """The ID that tells this cluster from another with the same name."""
     system_identifier: str
+    """PostgreSQL's database system identifier, as ``pg_controldata`` prints it."""
     epoch: int
     phase: EpochPhase
     candidate: Member | None
+    """The member that is being promoted. It is set in the phase ``promoting``, and only then."""
     voters: tuple[NodeName, ...]
+    """All data nodes and witnesses."""
     committed: LeaderConfiguration
+    """The last primary that has served, with its quorum. In a standby region, the relay."""
     switchover_target: NodeName | None = None
     witnesses: tuple[NodeName, ...] = ()
     """Voters without PostgreSQL."""
@@ -255,6 +275,7 @@ class ClusterState(StrictRecord):
 
     @property
     def version(self) -> ClusterStateVersion:
+        """The epoch and the generation, by which a later state sorts after an earlier one."""
         return self.epoch, self.generation
 
     @property
@@ -287,6 +308,7 @@ class ClusterState(StrictRecord):
 
     @property
     def next_epoch(self) -> int:
+        """The number of the next epoch. With two regions, it skips the number that belongs to the other."""
         return self.epoch + 1 if self.region is None else self.region.round_up(self.epoch + 1)
 
     @property

@@ -5,7 +5,10 @@ PROXY_SOURCE_PREFIX = "proxy "
 
 
 def build_scope(sidecar: str | None) -> str:
-    """Return the start of every name that a sidecar writes, to which etcd confines it. Other proxies have none."""
+    """Return the scope of a sidecar, such as ``billing@``, or an empty string for any other proxy.
+
+    Every name that the sidecar writes begins with its scope, and etcd's permissions confine it to such keys.
+    """
     return f"{sidecar}@" if sidecar else ""
 
 

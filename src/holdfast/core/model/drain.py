@@ -1,4 +1,8 @@
-"""The sessions that planned work would end, and the decisions of the drain (docs/internals/procedures.md)."""
+"""The sessions that planned work would end, and the decisions of the drain (docs/internals/procedures.md).
+
+A *drain* lets running work finish before a planned stop. It first waits for long work without delaying any client, and
+then has the proxies hold new transactions until the open ones have ended.
+"""
 
 import json
 from collections.abc import Mapping, Sequence

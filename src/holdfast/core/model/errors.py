@@ -1,4 +1,4 @@
-"""Exception classes."""
+"""The exceptions for expected failures, which a command reports without a traceback."""
 
 
 class HoldfastError(Exception):

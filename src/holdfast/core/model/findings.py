@@ -41,6 +41,7 @@ def get_group(code: str) -> CodeGroup:
 
 
 def get_rank(code: str) -> int:
+    """Return the position of a code in `CODES`. An unknown code sorts last."""
     return _RANKS.get(code, len(_RANKS))
 
 

@@ -13,7 +13,10 @@ CLUSTER_CREATING: Final = "cluster_creating"
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """The answers to an operator's first questions in ``epoch``. A text is empty if nothing has been observed."""
+    """A summary of an incident in ``epoch``: its cause, the response, the data lost, and what to do next.
+
+    A text is empty if nothing has been observed.
+    """
 
     epoch: int | None
     title: str

@@ -1,4 +1,8 @@
-"""Requests that make the proxies hold clients."""
+"""Requests that make the proxies hold clients, and the proxies' answers.
+
+During a hold, a proxy queues new transactions and waits for the open ones to end. It then acknowledges the request, so
+that the requester knows that no work is running through it.
+"""
 
 from dataclasses import dataclass
 

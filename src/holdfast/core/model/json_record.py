@@ -49,6 +49,7 @@ def find_unknown_field(error: ValidationError) -> str | None:
 
 
 def describe_invalid_record(error: ValidationError) -> str:
+    """Return the reason why a record is unreadable, as a clause for a message."""
     if name := find_unknown_field(error):
         return f"its field {name!r} is unknown: use the version of Holdfast that wrote it"
     return error.errors()[0]["msg"]

@@ -131,9 +131,11 @@ class NodeReport(JsonRecord):
     promised_epoch: int
     status: ServerStatus
     observed_state: str
+    """With ``goal_state`` and ``rule``, the agent's last decision (`holdfast.ha.state_table`)."""
     goal_state: str
     rule: str
     position: WalPosition | None
+    """The end of the node's WAL. The fields from here to ``replicas`` describe the server, like `ServerView`."""
     replay_lsn: Lsn | None
     history: TimelineHistory
     upstream: str | None
@@ -141,8 +143,10 @@ class NodeReport(JsonRecord):
     synchronous_standby_names: str | None
     replicas: tuple[ReplicaReport, ...]
     cluster_epoch: int
+    """The epoch in the agent's copy of the cluster state; 0 if it has none."""
     dcs_connected: bool
     health_status: HealthStatus | None
+    """This voter's assessment of the primary or candidate, which is its vote on a failover."""
     alarm: str | None
     version: str
     progress: str | None = None

@@ -1,4 +1,4 @@
-"""The report from which an agent knows the sessions of a proxy. ``pg_stat_activity`` does not tell them apart."""
+"""The report by which a proxy tells an agent which backends are its own, as ``pg_stat_activity`` cannot."""
 
 import hashlib
 from typing import Final

@@ -108,7 +108,7 @@ class ServerView:
     """True if no commit can complete under earlier standby names; ``position`` covers all that did."""
     replicas: tuple[Replica, ...] = ()
     restart_reason: str | None = None
-    """A fault of the running server that only a restart by the agent corrects."""
+    """The reason why the agent must restart the running server: a fault, or `RESTART_REQUESTED`."""
     promoted_externally: bool = False
     """True if the standby has left recovery without its agent, until it is rewound or cloned."""
     is_rewound: bool = False

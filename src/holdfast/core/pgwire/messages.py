@@ -1,6 +1,7 @@
-"""Message type codes, and functions that build and parse messages.
+"""Message type codes, and functions that build and parse messages (PostgreSQL manual, "Message Formats").
 
-The `read_*` functions raise `ProtocolViolationError` for malformed input.
+A function that is named after a message returns its bytes, including the header. The `read_*` functions take a body
+without the header, and raise `ProtocolViolationError` for malformed input.
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ _LENGTH = struct.Struct("!I")
 
 
 def message(kind: int, body: bytes = b"") -> bytes:
+    """Build a message from its type byte and its body."""
     return bytes((kind,)) + _LENGTH.pack(len(body) + 4) + body
 
 
@@ -206,6 +208,7 @@ def read_parameter_status(body: bytes) -> tuple[str, str]:
 
 
 def read_data_row(body: bytes) -> list[bytes | None]:
+    """Return the column values of a DataRow, with None for NULL."""
     try:
         (count,) = struct.unpack_from("!H", body)
         offset = 2

@@ -50,6 +50,7 @@ class Fingerprint(NamedTuple):
 
 
 def fingerprint(sql: bytes) -> Fingerprint:
+    """Return the fingerprint of a client's text. Only its first `READ_BYTES_MAX` bytes count."""
     return _fingerprint(strip_tags(sql)[: READ_BYTES_MAX + 1])
 
 

@@ -424,6 +424,7 @@ CONTROLS_BY_TAG: Final = {
 
 
 def classify_control(statement: Statement) -> TransactionControl:
+    """Return the effect of a statement on the transaction. PREPARE TRANSACTION counts as a commit."""
     first, second, third = statement.head
     if (first, second) == (b"start", b"transaction"):
         return TransactionControl.BEGIN

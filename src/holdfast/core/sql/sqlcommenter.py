@@ -37,6 +37,7 @@ def split_tags(sql: bytes) -> tuple[bytes, bytes]:
 
 
 def strip_tags(sql: bytes) -> bytes:
+    """Return the text without its sqlcommenter comment."""
     return split_tags(sql)[0] if sql.find(b"/*") >= 0 else sql
 
 
