@@ -1,4 +1,4 @@
-"""Implementation of `Dcs` on etcd."""
+"""The implementation of `Dcs` on etcd's JSON gateway (etcd manual, "Why gRPC gateway")."""
 
 import asyncio
 import contextlib
@@ -107,6 +107,7 @@ class EtcdDcs:
         return self._gateway.members
 
     async def refresh_members(self) -> None:
+        """Read etcd's member list into `members`. Raises like `get`."""
         try:
             await self._gateway.list_members()
         except EtcdRejectedError as error:

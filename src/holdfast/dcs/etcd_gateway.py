@@ -176,9 +176,10 @@ class EtcdGateway:
     async def call(self, path: str, body: JsonObject, *, idempotent: bool = True) -> EtcdResponse:
         """POST ``body`` to each endpoint in turn until one responds.
 
-        Reads are hedged. A write goes to an endpoint that has responded recently and, unless it is ``idempotent``, is
-        retried only if it cannot have been delivered. Raises `EtcdRejectedError`, `DcsUnavailableError` or, until the
-        first success, `ConfigurationError` or `HostEnvironmentError`.
+        A read or a lease renewal is *hedged*: while one endpoint is slow, it is also sent to the next. A write goes to
+        an endpoint that has responded recently and, unless it is ``idempotent``, is retried only if it cannot have been
+        delivered. Raises `EtcdRejectedError`, `DcsUnavailableError` or, until the first success, `ConfigurationError`
+        or `HostEnvironmentError`.
         """
         if path in _HEDGEABLE_PATHS:
             return await self._call_hedged(path, body)
@@ -342,6 +343,7 @@ class EtcdGateway:
             raise DcsUnavailableError(str(self._classify(endpoint, error))) from error
 
     def get_version(self, endpoint: str) -> str:
+        """Return the etcd version of an endpoint that has answered a request. Raises `KeyError` for any other."""
         return self._versions[endpoint]
 
     def stream(self, path: str, first_message: JsonObject) -> GatewayStream:

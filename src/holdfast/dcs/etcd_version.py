@@ -34,4 +34,5 @@ def is_supported(version: EtcdVersion) -> bool:
 
 
 def survives_kill(version: EtcdVersion) -> bool:
+    """Return whether this release is free of the known defects that lose data when etcd is killed."""
     return version >= _DURABLE_FROM.get(version[:2], MIN_VERSION)

@@ -228,11 +228,13 @@ class EtcdWatch:
 
 
 async def read_range(gateway: EtcdGateway, key_range: JsonObject) -> DcsSnapshot:
+    """Read a range from `build_key_range` at one revision. Raises like `EtcdGateway.call`."""
     response = await gateway.call("/v3/kv/range", key_range)
     return DcsSnapshot(parse_entries(response.body), response.revision)
 
 
 def encode(text: str | bytes) -> str:
+    """Return a key or a value in Base64, as the gateway requires."""
     return b64encode(text.encode(errors="surrogateescape") if isinstance(text, str) else text).decode("ascii")
 
 

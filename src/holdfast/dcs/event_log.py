@@ -49,7 +49,11 @@ class _Allowance:
 
 
 class EventLog:
-    """Event log writer of one process. While ``is_busy`` returns True, events wait as they do during a burst."""
+    """The writer of one process's events. `record` only queues them, and the task `run` stores them.
+
+    Writing is deferred while events keep arriving or ``is_busy`` returns True, for at most
+    ``max_event_flush_delay_ms``, so that it does not compete with a failover for the DCS.
+    """
 
     def __init__(self, dcs: Dcs, source: str, timeouts: Timeouts, is_busy: Callable[[], bool] = bool) -> None:
         self._is_busy = is_busy

@@ -1,4 +1,8 @@
-"""Interface of the DCS. Both implementations pass the same contract tests."""
+"""The interface of the DCS, which `holdfast.dcs.etcd` implements.
+
+The lab has a second implementation in memory, which passes the same contract tests. A *revision* is etcd's counter of
+all changes. A watch may lag, so a decision that must not rest on outdated data is written by `Dcs.compare_and_swap`.
+"""
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
