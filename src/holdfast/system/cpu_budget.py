@@ -19,7 +19,10 @@ class _ExhaustedError(Exception):
 
 
 class CpuBudget:
-    """A token bucket to which each text adds in proportion to its size. Waiting for a CPU costs nothing."""
+    """A token bucket of CPU time. Each text adds an allowance by its size, and its analysis spends from it.
+
+    Time spent waiting for a CPU costs nothing.
+    """
 
     def __init__(self) -> None:
         self._remaining_s = RESERVE_S

@@ -65,7 +65,11 @@ os.register_at_fork(after_in_child=_DiskThread._idle.clear)  # a forked process 
 
 
 class DiskExecutor:
-    """Runner of one call per purpose. While a call is blocked, others with the same purpose fail immediately."""
+    """Runner of blocking file system calls on threads, with at most one call in progress for each purpose.
+
+    A *purpose* is any name that the caller chooses. While a call is blocked, others with the same purpose fail at once,
+    so that a stalled disk does not accumulate threads.
+    """
 
     def __init__(self) -> None:
         self._in_flight: dict[str, asyncio.Future[object]] = {}

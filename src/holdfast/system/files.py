@@ -1,4 +1,7 @@
-"""Atomic and durable file operations, with ownership for the PostgreSQL user."""
+"""Atomic and durable file operations, with ownership for the PostgreSQL user.
+
+All functions block, and raise `OSError` unless they say otherwise. An ``owner`` of None means this process's user.
+"""
 
 import fcntl
 import os

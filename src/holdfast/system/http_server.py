@@ -423,6 +423,7 @@ def _forbidden(route: HttpRoute) -> web.Response:
 
 
 def has_valid_token(authorization: str, tokens: Iterable[str]) -> bool:
+    """Return whether an Authorization header has one of the bearer ``tokens``. Each is compared in constant time."""
     header = authorization.encode(errors="surrogateescape")
     return any(hmac.compare_digest(header, f"Bearer {token}".encode()) for token in tokens)
 

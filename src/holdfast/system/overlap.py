@@ -84,6 +84,7 @@ def forget_predecessor(path: Path) -> None:
 
 
 def can_detach() -> bool:
+    """Return whether this process was forked by `continue_in_child`, and its parent is still running."""
     return _parent_pid != 0 and _parent_pid == os.getppid() and bool(_get_runtime_directory())
 
 
