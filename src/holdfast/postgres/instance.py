@@ -66,9 +66,9 @@ _log = structlog.get_logger(__name__)
 _POLL_S = 0.002
 _STARTED_STATUSES = frozenset({"starting", "ready", "standby"})
 _SETTINGS_PURPOSE = "settings"
+"""All configuration writes share one disk queue, so that a stalled write cannot overwrite a later one."""
 _PROBE_SESSIONS = frozenset({"poll", "activity", "load", "durability", "maintenance"})
 """Purposes of the sessions that only observe the server, and therefore run as the probe role."""
-"""All configuration writes share one disk queue, so that a stalled write cannot overwrite a later one."""
 _CLEANUP_PURPOSE = "cleanup"
 _VITAL_SESSIONS = frozenset({"poll", "heartbeat"})
 _RELOAD_STATE_QUERY = """
@@ -168,6 +168,7 @@ class Instance:
         return self._exit_task is not None and not self._exit_task.done()
 
     def require_postmaster(self) -> Postmaster:
+        """Return the postmaster. Raises `PostgresError` if it has exited or was never started."""
         if self.postmaster is None or self.exited.is_set():
             raise PostgresError(f"the server in {self.layout.data_dir} is not running")
         return self.postmaster
@@ -179,6 +180,7 @@ class Instance:
             _log.info("selected the programs", node=self.node, installation=str(self.installation))
 
     async def start(self, *, standby: bool) -> None:
+        """Start the postmaster with the barrier set and no upstream. See `Server.start`."""
         if self.running:
             raise PostgresError(f"the server in {self.layout.data_dir} is already running (PID {self.postmaster_pid})")
         with contextlib.suppress(HostEnvironmentError):  # the next check also names the data directory
@@ -301,6 +303,7 @@ class Instance:
         on_progress: Callable[[], None] | None = None,
         limit_ms: int = Timeouts.max_stop_ms,
     ) -> None:
+        """Stop the server, taking at most ``limit_ms`` while its checkpoint makes progress. See `Server.stop`."""
         if mode == "fast":
             await self._wait_for_exit()
         if self.running:
@@ -515,6 +518,7 @@ class Instance:
         await self.reload_hba()
 
     async def update_config(self, **fields: object) -> None:
+        """Change these fields of the `RuntimeConfig`, and apply it. Raises like `apply_config`."""
         await self.apply_config(replace(self.runtime, **fields))  # type: ignore[arg-type]
 
     def get_session(

@@ -11,11 +11,13 @@ class WalReceiveTracker:
         self._end_lsn: Lsn | None = None
 
     def record_no_walreceiver(self, now_s: float, end: Lsn | None) -> None:
+        """Record that no walreceiver ran at ``now_s``. The first such time is kept while the ``end`` of WAL stays."""
         if self._received_at_s is None or end != self._end_lsn:
             self._received_at_s = now_s
             self._end_lsn = end
 
     def record_walreceiver(self) -> None:
+        """Record that a walreceiver runs, so that no bound is known."""
         self._received_at_s = None
 
     def record_last_message(self, at_s: float, end: Lsn) -> None:

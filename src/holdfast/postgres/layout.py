@@ -102,6 +102,7 @@ class InstanceLayout:
 
     @property
     def standby_record(self) -> Path:
+        """A file by which `holdfast.postgres.unexpected_promotion` detects that a standby has left recovery."""
         return self.agent_dir / "standby-record"
 
     def prepare(self) -> None:
@@ -123,6 +124,7 @@ class InstanceLayout:
         revoke_group_access(self.data_dir, self.owner)
 
     def is_complete(self) -> bool:
+        """Return whether the data directory exists and is not marked as incomplete. Raises `OSError`."""
         return (
             not path_exists(self.incomplete_marker)
             and is_regular_file(self.data_dir / "PG_VERSION")
@@ -147,6 +149,7 @@ class InstanceLayout:
         return text if INCARNATION.match(text) else None
 
     def set_incarnation(self, incarnation: str, directory: Path | None = None) -> None:
+        """Store the incarnation durably in ``directory`` or the data directory. Raises `ValueError` and `OSError`."""
         if not INCARNATION.match(incarnation):
             raise ValueError(f"invalid incarnation {incarnation!r}: expected eight hexadecimal digits")
         write_durably((directory or self.data_dir) / _INCARNATION_FILE, f"{incarnation}\n", self.owner)

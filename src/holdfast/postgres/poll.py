@@ -203,6 +203,7 @@ def has_managed_upstream(poll: ServerPoll, instance: Instance) -> bool:
 def build_server_view(
     poll: ServerPoll, position: WalPosition, history: TimelineHistory, instance: Instance
 ) -> ServerView:
+    """Convert the poll of a running server, with the result of `find_wal_position`, into the input of the rules."""
     pid = instance.postmaster_pid
     return ServerView(
         status=ServerStatus.STANDBY if poll.is_standby else ServerStatus.PRIMARY,

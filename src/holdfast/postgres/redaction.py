@@ -17,6 +17,7 @@ _OPTION = re.compile(r"\b(\w*(?:passwd|password|secrets?))=(\"[^\"]*\"|\S+)", re
 
 
 def redact_configuration(text: str) -> str:
+    """Return the text of a configuration file without the secrets that can be recognized in it."""
     return "".join(_redact_line(line) for line in text.splitlines(keepends=True))
 
 

@@ -276,7 +276,7 @@ async def _watch_promotion(instance: Instance) -> None:
 
 
 async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
-    """Set `synchronous_standby_names`. None sets the barrier, which blocks all commits."""
+    """Set `synchronous_standby_names`. None sets the barrier, behind which no commit is acknowledged."""
     names = BARRIER if quorum is None else str(quorum) if quorum.num_sync else ""
     await instance.update_config(synchronous_names=names)
     sync_members = quorum.members if quorum is not None and quorum.num_sync else frozenset()

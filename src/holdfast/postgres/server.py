@@ -1,4 +1,8 @@
-"""The operations that an agent performs on its local PostgreSQL server."""
+"""The operations that an agent performs on its local PostgreSQL server.
+
+`Server` is the interface of the HA loop to this package. It states the contract of each operation, and delegates the
+work to `instance`, `replication` and `rejoin`. A ``deadline_ms`` is a duration, except in `Server.arm_watchdog`.
+"""
 
 import asyncio
 import contextlib
@@ -144,11 +148,11 @@ class Server:
         escalate: bool = True,
         on_progress: Callable[[], None] | None = None,
     ) -> None:
-        """Stop the server. After the deadline, kill it or, without ``escalate``, raise PostgresError.
+        """Stop the server. After ``deadline_ms``, kill it or, without ``escalate``, raise PostgresError.
 
         In the latter case the shutdown continues, and can only be ended by `kill`. With ``on_progress``, the time
-        counts only while the shutdown checkpoint makes no progress; otherwise that function is called at intervals,
-        for up to ``max_stop_ms``.
+        starts again whenever the shutdown checkpoint advances, for up to ``max_stop_ms`` in total, and that function is
+        called.
         """
         await self.instance.stop(mode, deadline_ms, escalate=escalate, on_progress=on_progress)
 
@@ -190,6 +194,7 @@ class Server:
         return None if deadline is None else (deadline.deadline_ms - _get_boottime_offset_ms(), deadline.lease_id)
 
     async def disarm_watchdog(self) -> None:
+        """Stop the lease watchdog, so that it no longer kills the server. A timeout is ignored."""
         await self.instance.lease_watchdog.disarm(self.instance.timeouts.agent_statement_timeout_ms)
 
     @property
@@ -327,7 +332,8 @@ class Server:
     async def promote(self, epoch: int) -> None:
         """Request promotion to timeline ``epoch`` without waiting for it. Idempotent.
 
-        Raises PostgresError if that timeline already exists or the commit barrier is not set.
+        Raises PostgresError if that timeline already exists or the commit barrier is not set. The caller must poll for
+        the result, because a standby that tests a change may have to be restarted first (`ChangeTrial`).
         """
         await replication.promote(self.instance, epoch)
 

@@ -470,4 +470,5 @@ def is_rejection(error: PostgresError | psycopg.Error) -> bool:
 
 
 def format_error(error: psycopg.Error) -> str:
+    """Return the primary message of an error on one line, and shortened, because it may quote a user's text."""
     return shorten(str(error.diag.message_primary or error), _ERROR_LENGTH_MAX).strip().replace("\n", " ")

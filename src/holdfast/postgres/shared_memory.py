@@ -39,6 +39,7 @@ class SharedMemory:
 
 
 def find_mapped_shared_memory(*pids: int) -> SharedMemory:
+    """Return the shared memory that these processes have mapped, skipping those that cannot be inspected."""
     files: set[Path] = set()
     segments: set[int] = set()
     for pid in pids:

@@ -149,6 +149,7 @@ def classify_log_error(text: str) -> HoldfastError | None:
 
 
 def prune_logs(layout: InstanceLayout) -> None:
+    """Delete all but the newest files of the logging collector. Raises `OSError`."""
     for path in _list_collector_logs(layout)[:-_MAX_KEPT_LOGS]:
         path.unlink(missing_ok=True)
 

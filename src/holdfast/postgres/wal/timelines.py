@@ -148,6 +148,7 @@ def is_placeholder(wal_dir: Path, timeline: int) -> bool:
 
 
 def format_segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
+    """Return the file name of the segment of ``timeline`` that contains ``lsn`` (``XLogFileName``)."""
     number = lsn // segment_bytes
     per_id = 0x1_0000_0000 // segment_bytes
     return f"{timeline:08X}{number // per_id:08X}{number % per_id:08X}"
@@ -201,6 +202,7 @@ def locate_lsn(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[WalPosition
 
 
 def truncate_history(timeline: int, history: TimelineHistory) -> TimelineHistory:
+    """Return the part of ``history`` that concerns the timelines below ``timeline``."""
     return tuple(s for s in history if s.timeline < timeline)
 
 
