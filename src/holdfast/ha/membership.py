@@ -73,7 +73,7 @@ def plan_node_change(
     if state.leader is not None and node == state.leader.node:
         raise ChangeRefusedError(f"{node} is the primary: run `holdfast switchover` first")
     if operation is NodeOperation.ADD:
-        plan = _plan_addition(o, node, is_witness=is_witness)
+        plan = _plan_addition(o, state, node, is_witness=is_witness)
     elif node == state.relay:
         relay = _select_next_relay(o, state)
         plan = (
@@ -86,8 +86,7 @@ def plan_node_change(
         plan = (
             _plan_removal(o, state, node) if operation is NodeOperation.REMOVE else _plan_reinit(o, state, node, o.node)
         )
-    # A standby region has no quorum.
-    return plan if state.relay is None else replace(plan, steps=tuple(s for s in plan.steps if "quorum" not in s))
+    return plan
 
 
 def _select_next_relay(o: Observation, state: ClusterState) -> Member:
@@ -125,7 +124,12 @@ def _require_report(o: Observation, node: str) -> NodeReport:
     return report
 
 
-def _plan_addition(o: Observation, node: str, *, is_witness: bool) -> NodeChangePlan:
+def _list_quorum_step(state: ClusterState, step: str) -> tuple[str, ...]:
+    """Return a step that changes the quorum, or none in a standby region, which has no quorum."""
+    return (step,) if state.relay is None else ()
+
+
+def _plan_addition(o: Observation, state: ClusterState, node: str, *, is_witness: bool) -> NodeChangePlan:
     report = _require_report(o, node)
     if all(finding.code != NOT_A_MEMBER for finding in report.findings):
         raise ChangeRefusedError(f"{node} does not report that it waits to be added: check its log and try again")
@@ -134,7 +138,7 @@ def _plan_addition(o: Observation, node: str, *, is_witness: bool) -> NodeChange
         steps += [
             f"create a replication slot for {node} on every node",
             f"clone {o.node}" if report.member is None else "reuse its data directory, or else rewind or clone it",
-            f"add {node} to the quorum once it has caught up, if the policy allows",
+            *_list_quorum_step(state, f"add {node} to the quorum once it has caught up, if the policy allows"),
         ]
     change = NodeChange(NodeOperation.ADD, node, is_witness=is_witness)
     return NodeChangePlan(change, f"add the {'witness' if is_witness else 'node'} {node}", tuple(steps))
@@ -180,7 +184,7 @@ def _plan_removal(o: Observation, state: ClusterState, node: str) -> NodeChangeP
         _check_policy(o.policy, state, node)
         _check_quorum(o, state, node, may_degrade=False)
         steps = [
-            f"stop sending reads to {node}, and remove it from the quorum",
+            *_list_quorum_step(state, f"stop sending reads to {node}, and remove it from the quorum"),
             *steps,
             f"drop the replication slots of {node}",
             f"stop PostgreSQL on {node} and keep its data directory",
@@ -253,10 +257,14 @@ def _plan_reinit(o: Observation, state: ClusterState, node: str, source: str) ->
         return NodeChangePlan(state.node_change, f"{node} has no complete data directory and is already being rebuilt")
     _check_quorum(o, state, node, may_degrade=o.policy.allows_async_commit)
     steps = (
-        f"stop sending reads to {node}, and remove it from the quorum (without another standby, commit asynchronously)",
+        *_list_quorum_step(
+            state,
+            f"stop sending reads to {node}, and remove it from the quorum "
+            "(without another standby, commit asynchronously)",
+        ),
         f"copy {source} beside the present files of {node}",
         f"stop PostgreSQL on {node}, take a capture, and replace its files with the copy",
-        f"add {node} to the quorum once it has caught up, if the policy allows",
+        *_list_quorum_step(state, f"add {node} to the quorum once it has caught up, if the policy allows"),
     )
     return NodeChangePlan(NodeChange(NodeOperation.REINIT, node, member.incarnation), f"reinitialize {node}", steps)
 

@@ -335,3 +335,14 @@ def test_reinit_completes_with_a_new_data_directory(n4: PeerState, is_complete: 
 def test_unchanged_entries_of_members_count_in_a_policy_change() -> None:
     before = unpromotable("n2", policy=DEGRADING)
     assert validate_policy_change(before, before.with_changes({"durability": "strict"}), THREE)
+
+
+def test_standby_region_omits_only_the_steps_that_change_the_quorum() -> None:
+    waiting = Finding("not_a_member", Severity.ALARM, "")
+    o = observation(N1, cluster_state=STANDBY_REGION, peers={"quorum1": peer(N5, findings=(waiting,))})
+    plan = plan_node_change(o, STANDBY_REGION, NodeOperation.ADD, "quorum1", is_witness=False)
+    assert plan.steps == (
+        "add quorum1 to the voters",
+        "create a replication slot for quorum1 on every node",
+        "reuse its data directory, or else rewind or clone it",
+    )
