@@ -4,13 +4,11 @@ A component is an agent, an etcd member, a proxy or the service of the virtual a
 has been observed of each, and `describe_components` turns that into findings.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from holdfast.core.model.components import (
-    BLOCKED_VRRP_PATH,
     Component,
     ComponentKind,
     ProxyHost,
@@ -30,7 +28,6 @@ TARGET_KINDS: Mapping[str, ComponentKind] = {
     RehearsalKind.DCS: ComponentKind.DCS,
     RehearsalKind.DCS_PEER: ComponentKind.DCS,
 }
-_BLOCKED_VRRP_PATH = re.compile(r"(\S+)".join(map(re.escape, BLOCKED_VRRP_PATH.split("{}"))))
 _HINTS = {
     ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` and `systemctl start holdfast-etcd` on {host}, or read the "
     "log of your own etcd. If the data of a member that `holdfast init` has set up is damaged, stop that service, and "
@@ -153,8 +150,7 @@ def _list_services_of_address(topology: ClusterTopology, proxies: Sequence[Proxy
     is_complete = all(p.virtual_address for p in proxies if p.record.virtual_write_address)
     for host, state in states.items():
         problem = state["problem"]
-        blocked_path = _BLOCKED_VRRP_PATH.fullmatch(problem or "")
-        shared_by = blocked_path.groups() if blocked_path else ()
+        shared_by = tuple(state.get("blocked_path", ()))
         if problem is None and is_complete and not holders:
             problem = "No host holds the address."
             shared_by = tuple(states)

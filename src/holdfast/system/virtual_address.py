@@ -40,10 +40,24 @@ def is_holder(proxies: Iterable[ProxyRecord]) -> bool:
 
 
 def write_state(
-    vip: IPv4Address, problem: str | None, runtime_dir: Path = RUNTIME_DIR, *, is_delivered: bool = True
+    vip: IPv4Address,
+    problem: str | None,
+    runtime_dir: Path = RUNTIME_DIR,
+    *,
+    is_delivered: bool = True,
+    blocked_path: tuple[IPv4Address, IPv4Address] | None = None,
 ) -> None:
-    """Publish the result of a check. Unless ``is_delivered``, having the address is not enough. Raises `OSError`."""
-    state = {"address": str(vip), "problem": problem, "is_delivered": is_delivered, "checked_at_s": time.monotonic()}
+    """Publish the result of a check. Unless ``is_delivered``, having the address is not enough. Raises `OSError`.
+
+    ``blocked_path`` has the sender and the receiver if the ``problem`` is that VRRP packets do not arrive.
+    """
+    state = {
+        "address": str(vip),
+        "problem": problem,
+        "is_delivered": is_delivered,
+        "blocked_path": [str(host) for host in blocked_path or ()],
+        "checked_at_s": time.monotonic(),
+    }
     write_atomically(runtime_dir / _STATE_FILE, json.dumps(state), None, 0o644)
 
 
@@ -55,23 +69,25 @@ def read_status(
         return None
     try:
         is_here = has_address(IPv4Address(vip))
-        return {"is_holder": is_here, "problem": _read_problem(vip, runtime_dir, is_here=is_here)}
+        return _read_state(vip, runtime_dir, is_here=is_here)
     except (OSError, ValueError, KeyError) as error:
         return {"is_holder": False, "problem": f"could not read the state of holdfast-vip.service ({error})"}
 
 
-def _read_problem(vip: str, runtime_dir: Path, *, is_here: bool) -> str | None:
+def _read_state(vip: str, runtime_dir: Path, *, is_here: bool) -> VirtualAddressStatus:
     try:
         state = json.loads((runtime_dir / _STATE_FILE).read_bytes())
     except PermissionError:
-        return None
+        return VirtualAddressStatus(is_holder=is_here, problem=None)
     except FileNotFoundError:
-        return "holdfast-vip.service is not running"
-    if state["address"] != vip:
-        return f"holdfast-vip.service manages {state['address']}, but proxy.virtual_address is {vip}"
-    if time.monotonic() - state["checked_at_s"] > VIP_STATE_MAX_AGE_S:
-        return f"holdfast-vip.service has not checked the address for over {VIP_STATE_MAX_AGE_S:.0f} s"
+        return VirtualAddressStatus(is_holder=is_here, problem="holdfast-vip.service is not running")
     problem: str | None = state["problem"]
-    if problem is None and is_here and not state.get("is_delivered", True):
-        return "the host has the address, but the provider does not deliver it there yet"
-    return problem
+    if state["address"] != vip:
+        problem = f"holdfast-vip.service manages {state['address']}, but proxy.virtual_address is {vip}"
+    elif time.monotonic() - state["checked_at_s"] > VIP_STATE_MAX_AGE_S:
+        problem = f"holdfast-vip.service has not checked the address for over {VIP_STATE_MAX_AGE_S:.0f} s"
+    elif blocked_path := state.get("blocked_path"):
+        return VirtualAddressStatus(is_holder=is_here, problem=problem, blocked_path=blocked_path)
+    elif problem is None and is_here and not state.get("is_delivered", True):
+        problem = "the host has the address, but the provider does not deliver it there yet"
+    return VirtualAddressStatus(is_holder=is_here, problem=problem)

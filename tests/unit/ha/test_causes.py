@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.model.components import BLOCKED_VRRP_PATH, Component, ComponentKind
+from holdfast.core.model.components import Component, ComponentKind
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.proxy_status import VirtualAddressStatus
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.causes import group_findings
@@ -29,11 +30,11 @@ def lacks(reporter: str, *names: str) -> Finding:
     return replace(describe_unreachable_peers(names), subject=reporter)
 
 
-def list_vip_services(**problems: str) -> Sequence[Component]:
+def list_vip_services(**states: VirtualAddressStatus) -> Sequence[Component]:
     proxies = [
         ProxyFacts(
             ProxyRecord.build(host, host, 6432, 6433, None),
-            virtual_address={"is_holder": host == "n1", "problem": problems.get(host)},
+            virtual_address=states.get(host, {"is_holder": host == "n1", "problem": None}),
         )
         for host in ("n1", "n2", "n3")
     ]
@@ -167,11 +168,13 @@ def test_reason_for_a_full_disk_takes_over_its_effects_and_its_severity() -> Non
 
 
 def test_path_that_blocks_vrrp_in_both_directions_is_one_alarm() -> None:
-    assert len(group(list_vip_services(n1=BLOCKED_VRRP_PATH.format(1, 2), n2=BLOCKED_VRRP_PATH.format(2, 1)))) == 1
+    n1 = VirtualAddressStatus(is_holder=True, problem="blocked", blocked_path=["10.0.0.1", "10.0.0.2"])
+    n2 = VirtualAddressStatus(is_holder=False, problem="blocked", blocked_path=["10.0.0.2", "10.0.0.1"])
+    assert len(group(list_vip_services(n1=n1, n2=n2))) == 1
 
 
 def test_same_fault_of_the_virtual_address_service_on_two_hosts_is_two_alarms() -> None:
-    stopped = "holdfast-vip.service is not running"
+    stopped = VirtualAddressStatus(is_holder=False, problem="holdfast-vip.service is not running")
     assert summarize(group(list_vip_services(n2=stopped, n3=stopped))) == [
         ("component_missing", "n2", 0),
         ("component_missing", "n3", 0),

@@ -33,6 +33,9 @@ def test_managed_address_has_a_problem_until_the_service_proves_otherwise(
     assert "could not read" in str(read_status("127.0.0.1", config, runtime))
     write_state(IPv4Address("127.0.0.1"), "broken", runtime, is_delivered=False)
     assert read_status("127.0.0.1", config, runtime) == {"is_holder": True, "problem": "broken"}
+    write_state(IPv4Address("127.0.0.1"), "x", runtime, blocked_path=(IPv4Address("10.0.0.1"), IPv4Address("10.0.0.2")))
+    blocked = {"is_holder": True, "problem": "x", "blocked_path": ["10.0.0.1", "10.0.0.2"]}
+    assert read_status("127.0.0.1", config, runtime) == blocked
     later_s = time.monotonic() + 31
     monkeypatch.setattr(time, "monotonic", lambda: later_s)
     assert "has not checked" in str(read_status("127.0.0.1", config, runtime))

@@ -3,14 +3,10 @@
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_address
-from typing import Final
 
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ClusterTopology
-
-BLOCKED_VRRP_PATH: Final = "VRRP packets (IP protocol 112) from {} do not reach {}"
-"""The form in which the service of the virtual address reports the sender and the receiver of a blocked path."""
 
 
 class ComponentKind(StrEnum):

@@ -21,6 +21,8 @@ class VirtualAddressStatus(TypedDict):
 
     is_holder: bool
     problem: str | None
+    blocked_path: NotRequired[list[str]]
+    """The addresses of the sender and the receiver, if the ``problem`` is that VRRP packets do not arrive."""
 
 
 class PendingLoginStatus(TypedDict):

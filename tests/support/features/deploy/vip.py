@@ -71,6 +71,7 @@ class Host:
         self.settings = settings
         self.task: asyncio.Task[None] | None = None
         self.problem: str | None = None
+        self.blocked_path: tuple[IPv4Address, IPv4Address] | None = None
         self.is_delivered = False
         self.failures: dict[str, Exception] = {}
         """The errors of ``settings``, ``state``, ``tls``, the hook's actions, and programs with these beginnings."""
@@ -297,9 +298,12 @@ async def _run_hook(path: Path, action: str, vip: str, own: str, timeout_s: floa
     return b"here" if routes[-1:] == [host.name] else b"elsewhere"
 
 
-def _write_state(vip: IPv4Address, problem: str | None, *, is_delivered: bool) -> None:
+def _write_state(
+    vip: IPv4Address, problem: str | None, *, is_delivered: bool, blocked_path: tuple[IPv4Address, IPv4Address] | None
+) -> None:
     host = _HOST.get()
     host.fail("state")
+    host.blocked_path = blocked_path
     host.problem = problem
     host.is_delivered = is_delivered
 

@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Interface
 
-from holdfast.core.model.components import BLOCKED_VRRP_PATH
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.features.deploy.timeouts import VipTimeouts
 
@@ -221,14 +220,16 @@ def find_fault(
     return None
 
 
-def find_blocked_path(own: IPv4Address, heard: Mapping[IPv4Address, Collection[IPv4Address]]) -> str | None:
-    """Describe a blocked path to or from this host. ``heard`` has the hosts that it hears, and those that they hear."""
+def find_blocked_path(
+    own: IPv4Address, heard: Mapping[IPv4Address, Collection[IPv4Address]]
+) -> tuple[IPv4Address, IPv4Address] | None:
+    """Return the sender and the receiver of a blocked path to or from this host, if any.
+
+    ``heard`` has the hosts that it hears, and those that they hear.
+    """
     paths = [(sender, own) for senders in heard.values() for sender in senders if sender != own and sender not in heard]
     paths += [(own, receiver) for receiver, senders in heard.items() if own not in senders]
-    if not paths:
-        return None
-    sender, receiver = min(paths)
-    return BLOCKED_VRRP_PATH.format(sender, receiver)
+    return min(paths, default=None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,13 +163,20 @@ class Monitor:
             self._working.observe(False, time.monotonic())
             self._publish()
 
-    def _publish(self, problem: str | None = None) -> None:
+    def _publish(self, problem: str | None = None, blocked_path: tuple[IPv4Address, IPv4Address] | None = None) -> None:
         route = self._route
+        if blocked_path is not None:
+            problem = f"VRRP packets (IP protocol 112) from {blocked_path[0]} do not reach {blocked_path[1]}"
         problem = problem or self._fault or self._file_problem or self._move_failure
         if problem is None and route is not None:
             problem = route.problem
         try:
-            write_state(self._settings.address, problem, is_delivered=route is None or route.is_delivered)
+            write_state(
+                self._settings.address,
+                problem,
+                is_delivered=route is None or route.is_delivered,
+                blocked_path=blocked_path,
+            )
         except OSError as error:
             self._log_limit.write(log.warning, "vip.check_failed", error=str(error))
 
@@ -223,13 +230,13 @@ class Monitor:
                 if fault is not None and time.monotonic() >= self._repaired_at_s + _TIMEOUTS.repair_interval_s:
                     self._repaired_at_s = time.monotonic()
                     return fault
-                self._publish(self._find_blocked_path(own) or (reason if self._has_proxy_failed else None))
+                self._publish(reason if self._has_proxy_failed else None, self._find_blocked_path(own))
             except (HostEnvironmentError, OSError) as error:
                 log.warning("vip.check_failed", error=str(error))  # a restart would move the address
             await schedule.delay(_TIMEOUTS.poll_interval_s)
         return f"keepalived exited with status {keepalived.process.returncode}"
 
-    def _find_blocked_path(self, own: IPv4Address) -> str | None:
+    def _find_blocked_path(self, own: IPv4Address) -> tuple[IPv4Address, IPv4Address] | None:
         path = rules.find_blocked_path(own, {host: probe.heard for host, probe in self._peers.heard.items()})
         return path if self._blocked.observe(path is not None, time.monotonic()) else None
 

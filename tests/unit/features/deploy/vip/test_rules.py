@@ -94,8 +94,8 @@ def test_only_an_advertising_holder_and_a_listening_backup_have_no_fault(
 def test_blocked_path_is_found_by_its_two_ends_only() -> None:
     a, b, c = (IPv4Address(f"10.0.0.{number}") for number in (1, 2, 3))
     assert rules.find_blocked_path(a, {b: {a}, c: {a}}) is None
-    assert f"from {c} do not reach {b}" in str(rules.find_blocked_path(b, {a: {b, c}}))
-    assert f"from {c} do not reach {b}" in str(rules.find_blocked_path(c, {a: {b, c}, b: {a}}))
+    assert rules.find_blocked_path(b, {a: {b, c}}) == (c, b)
+    assert rules.find_blocked_path(c, {a: {b, c}, b: {a}}) == (c, b)
 
 
 OWN, HOLDER, THIRD = (IPv4Address(f"10.0.0.{number}") for number in (1, 2, 3))

@@ -10,7 +10,6 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from holdfast.core.model.components import BLOCKED_VRRP_PATH
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.features.deploy.vip import rules
 from tests.support.features.deploy.vip import (
@@ -252,7 +251,9 @@ async def test_host_that_cannot_hear_the_holder_waits_and_both_report_the_path()
         await subnet.run(8)
         assert subnet.holders == ["h1"]
         assert second.problem is None
-        assert first.problem == third.problem == BLOCKED_VRRP_PATH.format(first.ip, third.ip)
+        assert first.problem == third.problem
+        assert first.problem == f"VRRP packets (IP protocol 112) from {first.ip} do not reach {third.ip}"
+        assert first.blocked_path == third.blocked_path == (first.ip, third.ip)
         subnet.blocked.clear()
         await subnet.run(4)
         assert [host.problem for host in subnet.hosts] == [None] * 3
