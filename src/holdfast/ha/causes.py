@@ -26,11 +26,9 @@ _ABSENCE_CODES: Final = frozenset(
 """The findings that say no more about their subject than that it does not respond."""
 _STREAMING_CODES: Final = ("not_streaming", "wal_receive_stalled", "server_failing")
 _NO_ETCD_LEADER: Final = "etcdserver: no leader"
-_TLS: Final = r"\[SSL\b|\bSSL error|\btls\.\w+_file\b"
-_REPLICATION_LOGIN: Final = r"password authentication failed|\breplication_password_file\b"
-"""Like `_TLS`, a credential in the errors of PostgreSQL or OpenSSL, or in the name of its setting."""
-_ROLE_FILE: Final = r"_password_file\b"
-_TIMEOUT: Final = r"timed out|^no response within"
+_TLS: Final = r"\[SSL\b|\bSSL error"
+_REPLICATION_LOGIN: Final = r"password authentication failed"
+"""Like `_TLS`, a credential in the errors of PostgreSQL or OpenSSL. Each pattern also serves as a `_Fault.part`."""
 _ADDRESSES: Final = r'"[^"]*"|\S*[.:]\d+\S*'
 _HOST_HINT: Final = (
     "Check the power and the network of {host}. Its services start when it boots. If it cannot return, replace it: see "
@@ -231,7 +229,7 @@ def _list_attempts(components: Sequence[Component], upstream: str | None) -> Ite
             target = failure.target
             if target and part == _REPLICATION_LOGIN:  # the roles are replicated, so the upstream decides
                 target = upstream or target
-            elif failure.kind not in TARGET_KINDS and not re.search(_ROLE_FILE, failure.error):
+            elif failure.kind not in TARGET_KINDS and not failure.setting.endswith("_password_file"):
                 target = ""  # each standby that differs from the primary needs a repair of its own
             source = _get_place(reporter)
             yield _Attempt(reporter, failure, part, source, places.get((_get_kind(failure), target), target or source))
@@ -239,11 +237,13 @@ def _list_attempts(components: Sequence[Component], upstream: str | None) -> Ite
 
 def _name_part(failure: RehearsalFailure) -> str:
     """Return a key that two failures share only if the same credential, port or error is concerned."""
-    if credential := next((pattern for pattern in (_REPLICATION_LOGIN, _TLS) if re.search(pattern, failure.error)), ""):
-        return credential
+    if failure.setting.endswith("replication_password_file") or re.search(_REPLICATION_LOGIN, failure.error):
+        return _REPLICATION_LOGIN
+    if failure.setting.startswith("tls.") or re.search(_TLS, failure.error):
+        return _TLS
     if failure.kind not in TARGET_KINDS:
         return failure.error
-    error = "timeout" if re.search(_TIMEOUT, failure.error) else re.sub(_ADDRESSES, "", failure.error)
+    error = "timeout" if failure.is_timeout or "timed out" in failure.error else re.sub(_ADDRESSES, "", failure.error)
     return f"{failure.kind}: {error}"
 
 

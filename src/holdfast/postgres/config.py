@@ -540,14 +540,22 @@ def read_secret(path: Path, setting: str) -> str:
     try:
         text = path.read_text()
     except OSError as error:
-        raise ConfigurationError(f"{setting} = {str(path)!r} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(
+            f"{setting} = {str(path)!r} cannot be read: {error.strerror}", setting=setting
+        ) from error
     except UnicodeDecodeError as error:
-        raise ConfigurationError(f"{setting} = {str(path)!r} is not UTF-8: save the file in UTF-8") from error
+        raise ConfigurationError(
+            f"{setting} = {str(path)!r} is not UTF-8: save the file in UTF-8", setting=setting
+        ) from error
     secret = text.splitlines()[0] if text else ""
     if not secret:
-        raise ConfigurationError(f"{setting} = {str(path)!r} is empty: write the password on its first line")
+        raise ConfigurationError(
+            f"{setting} = {str(path)!r} is empty: write the password on its first line", setting=setting
+        )
     if secret.startswith("$ANSIBLE_VAULT;"):  # this header would be a password that everyone knows
-        raise ConfigurationError(f"{setting} = {str(path)!r} is encrypted with Ansible Vault: decrypt it first")
+        raise ConfigurationError(
+            f"{setting} = {str(path)!r} is encrypted with Ansible Vault: decrypt it first", setting=setting
+        )
     return secret
 
 

@@ -90,7 +90,7 @@ class ServerInspector:
         self._parsed: tuple[object, ServerFiles, dict[Path, object]] = None, ServerFiles(), {}
         self._profile_lock = asyncio.Lock()
         self._tried_inputs: object = None
-        self._trial_error: str | None = None
+        self._trial_error: ConfigurationError | None = None
         self._retry_at_s = 0.0
 
     async def check_start(self, settings: PostgresSettings) -> None:
@@ -106,11 +106,11 @@ class ServerInspector:
                 await self._try_start(settings)
                 self._trial_error = None
             except ConfigurationError as error:
-                self._trial_error = str(error)
+                self._trial_error = error
             self._tried_inputs = inputs
             self._retry_at_s = time.monotonic() + RehearsalTimeouts.interval_ms / 1000
         if self._trial_error is not None:
-            raise ConfigurationError(self._trial_error)
+            raise self._trial_error.with_traceback(None)
 
     async def check_passwords(self) -> None:
         """Check the password files against the roles. A promoted node would impose its files on the cluster."""
@@ -120,7 +120,9 @@ class ServerInspector:
             setting = f"postgres.{names[role]}"
             path = getattr(self._instance.settings, names[role])
             if not await asyncio.to_thread(_password_matches, stored, read_secret(path, setting)):
-                raise ConfigurationError(f'{setting} ({path}) does not contain the password of role "{role}"')
+                raise ConfigurationError(
+                    f'{setting} ({path}) does not contain the password of role "{role}"', setting=setting
+                )
 
     async def check_slots(self, standbys: Collection[str]) -> None:
         """Check that the server could create a primary's slots. PostgreSQL itself compares only ``max_wal_senders``."""

@@ -101,8 +101,9 @@ async def test_profiles_differ_only_in_what_clients_would_notice(lab: Lab) -> No
     assert await standby.find_used_libraries(["plpgsql", "hstore"]) == ["plpgsql"]
     await standby.check_passwords()
     await lab.execute("a", "ALTER ROLE holdfast_replication PASSWORD 'changed'")
-    with pytest.raises(ConfigurationError, match="replication_password_file"):
+    with pytest.raises(ConfigurationError, match="replication_password_file") as caught:
         await primary.check_passwords()
+    assert caught.value.setting == "postgres.replication_password_file"
 
 
 async def test_slots_of_a_primary_must_fit_beside_the_others(lab: Lab) -> None:

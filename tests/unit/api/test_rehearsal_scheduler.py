@@ -10,6 +10,7 @@ from holdfast.api.rehearsal.scheduler import Rehearsal, RehearsalScheduler
 from holdfast.core.config.timeouts import RehearsalTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.rehearsal import RehearsalKind
+from holdfast.postgres.config import read_secret
 from tests.support.simulated_time import in_simulated_time, running
 
 
@@ -117,6 +118,20 @@ async def test_process_with_an_open_port_may_be_slow_but_not_silent(
         for _ in range(3):
             await port_tests.get()
         assert await target.list_errors_after(0) == expected
+        assert all(failure.is_timeout for failure in target.scheduler.list_failures())
+
+
+@in_simulated_time
+async def test_failure_names_the_setting_of_an_unusable_password_file(tmp_path: Path) -> None:
+    async def attempt(is_thorough: bool) -> None:
+        read_secret(tmp_path / "absent", "postgres.replication_password_file")
+
+    target = Target()
+    target.plan = [replace(target.plan[0], attempt=attempt)]
+    async with running(target.scheduler.run()):
+        await asyncio.sleep(20)
+        (failure,) = target.scheduler.list_failures()
+    assert (failure.setting, failure.is_timeout) == ("postgres.replication_password_file", False)
 
 
 @in_simulated_time

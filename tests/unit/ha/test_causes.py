@@ -22,8 +22,8 @@ def agent(name: str, *failures: RehearsalFailure, problem: str | None = None) ->
     return Component(ComponentKind.AGENT, name, name, problem, failures)
 
 
-def failure(kind: RehearsalKind, target: str, error: str = "timed out") -> RehearsalFailure:
-    return RehearsalFailure(kind, target, f"cannot use the {kind} of {target}", error, "Open the port.")
+def failure(kind: RehearsalKind, target: str, error: str = "timed out", setting: str = "") -> RehearsalFailure:
+    return RehearsalFailure(kind, target, f"cannot use the {kind} of {target}", error, "Open the port.", setting)
 
 
 def lacks(reporter: str, *names: str) -> Finding:
@@ -101,7 +101,7 @@ def test_host_that_all_others_cannot_use_is_the_subject() -> None:
 
 def test_errors_of_tls_on_one_host_are_one_alarm_that_names_the_file() -> None:
     rejected = failure(RehearsalKind.SERVER, "n2", "[SSL: CERTIFICATE_VERIFY_FAILED]")
-    invalid = failure(RehearsalKind.START, "", "tls.cert_file is not valid")
+    invalid = failure(RehearsalKind.START, "", "is not valid", "tls.cert_file")
     findings = group([agent("n1", rejected, invalid, failure(RehearsalKind.AGENT, "n2")), agent("n2")])
     assert [(f.detail, len(f.consequences)) for f in findings] == [(invalid.error, 1), ("timed out", 0)]
 
@@ -110,9 +110,7 @@ def test_wrong_password_file_explains_the_refused_logins() -> None:
     refused = failure(
         RehearsalKind.SERVER, "n2", 'FATAL: password authentication failed for user "holdfast_replication"'
     )
-    wrong = failure(
-        RehearsalKind.AGREEMENT, "n3", "postgres.replication_password_file (/etc/holdfast/replication) does"
-    )
+    wrong = failure(RehearsalKind.AGREEMENT, "n3", "wrong password", "postgres.replication_password_file")
     (finding,) = group([agent("n1", refused, wrong), agent("n2"), agent("n3")])
     assert (finding.subject, finding.detail) == ("n1", wrong.error)
 
@@ -200,7 +198,7 @@ def test_shortage_explains_only_its_own_full_volume(volume: str, count: int) -> 
 
 
 def test_primary_from_whose_password_file_all_standbys_differ_is_the_subject() -> None:
-    differs = failure(RehearsalKind.AGREEMENT, "n1", "postgres.superuser_password_file does not contain the password")
+    differs = failure(RehearsalKind.AGREEMENT, "n1", "wrong password", "postgres.superuser_password_file")
     assert summarize(group([agent("n1"), agent("n2", differs), agent("n3", differs)])) == [
         ("rehearsal_failed", "n1", 1)
     ]
@@ -209,7 +207,7 @@ def test_primary_from_whose_password_file_all_standbys_differ_is_the_subject() -
 
 @pytest.mark.parametrize(("problem", "count"), [("[SSL: TLSV1_ALERT_INTERNAL_ERROR]", 1), (SILENT, 2)])
 def test_unusable_certificate_explains_the_tls_errors_of_its_hosts_etcd_member(problem: str, count: int) -> None:
-    invalid = failure(RehearsalKind.START, "", "tls.cert_file cannot be used")
+    invalid = failure(RehearsalKind.START, "", "cannot be used", "tls.cert_file")
     assert len(group([agent("n1", invalid), Component(ComponentKind.DCS, "n1", "n1", problem)])) == count
 
 
@@ -227,7 +225,14 @@ def test_standbys_that_lack_the_same_library_keep_their_alarms() -> None:
 
 def test_refusal_of_an_encrypted_login_is_no_fault_of_tls() -> None:
     rejected = failure(RehearsalKind.SERVER, "n1", 'no pg_hba.conf entry for host "10.0.0.2", SSL encryption')
-    assert len(group([agent("n1"), agent("n2", rejected, failure(RehearsalKind.START, "", "tls.key_file"))])) == 2
+    assert (
+        len(
+            group(
+                [agent("n1"), agent("n2", rejected, failure(RehearsalKind.START, "", "cannot be used", "tls.ca_file"))]
+            )
+        )
+        == 2
+    )
 
 
 def test_voter_that_no_member_of_an_external_etcd_accepts_is_one_alarm() -> None:
@@ -251,11 +256,11 @@ def test_wrong_password_files_of_the_primary_and_of_a_standby_are_two_alarms() -
 
 def test_unusable_certificate_does_not_explain_the_tls_errors_of_the_virtual_address_service() -> None:
     service = Component(ComponentKind.VIP, "n1", "n1", "[SSL: CERTIFICATE_VERIFY_FAILED]")
-    assert len(group([agent("n1", failure(RehearsalKind.START, "", "tls.cert_file cannot be used")), service])) == 2
+    assert len(group([agent("n1", failure(RehearsalKind.START, "", "cannot be used", "tls.cert_file")), service])) == 2
 
 
 def test_server_that_cannot_verify_its_own_certificate_explains_the_errors_of_its_clients() -> None:
-    invalid = failure(RehearsalKind.START, "", "tls.cert_file is not valid")
+    invalid = failure(RehearsalKind.START, "", "is not valid", "tls.cert_file")
     rejected = failure(RehearsalKind.SERVER, "n1", "[SSL: CERTIFICATE_VERIFY_FAILED]")
     assert summarize(group([agent("n1", invalid), agent("n2", rejected)])) == [("rehearsal_failed", "n1", 1)]
 
@@ -263,7 +268,7 @@ def test_server_that_cannot_verify_its_own_certificate_explains_the_errors_of_it
 @cases(
     "first, second",
     {
-        "timeouts": ("timed out", "no response within 5 s"),
+        "timeouts": ("timed out", "Connection timed out"),
         "addresses": ('connection to "a" at 10.0.0.1:5432 refused', 'connection to "b" at 10.0.0.7:5432 refused'),
     },
 )
@@ -272,6 +277,12 @@ def test_errors_that_differ_only_in_their_wording_have_one_cause(first: str, sec
         agent(name, failure(RehearsalKind.SERVER, "n1", error)) for name, error in (("n2", first), ("n3", second))
     ]
     assert summarize(group([agent("n1"), *reporters])) == [("rehearsal_failed", "n1", 1)]
+
+
+def test_own_timeout_of_a_rehearsal_has_the_cause_of_other_timeouts() -> None:
+    other = failure(RehearsalKind.SERVER, "n1", "timed out")
+    own = replace(other, error="no response within 5 s", is_timeout=True)
+    assert summarize(group([agent("n1"), agent("n2", other), agent("n3", own)])) == [("rehearsal_failed", "n1", 1)]
 
 
 def test_only_missing_replication_follows_from_the_upstream() -> None:

@@ -13,7 +13,7 @@ import aiohttp
 import structlog
 
 from holdfast.core.config.timeouts import RehearsalTimeouts
-from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.system import pacing, schedule
 from holdfast.system.security.file_cache import read_version
@@ -149,9 +149,10 @@ async def _rehearse(progress: _Progress, is_sparse: bool) -> None:
             error = await _find_error(rehearsal, is_thorough)
     except TimeoutError:
         if rehearsal.address is not None:
-            _record_error(progress, f"no response within {RehearsalTimeouts.response_timeout_ms} ms", started_s)
+            error = TimeoutError(f"no response within {RehearsalTimeouts.response_timeout_ms} ms")
+            _record_error(progress, error, started_s)
         return
-    if error is not None and not _BUSY.search(error):
+    if error is not None and not _BUSY.search(_describe_error(error)):
         _record_error(progress, error, _now_s())
         return
     if progress.failure is not None:
@@ -163,7 +164,7 @@ async def _rehearse(progress: _Progress, is_sparse: bool) -> None:
         progress.thorough_due_s = -math.inf
 
 
-def _record_error(progress: _Progress, error: str, since_s: float) -> None:
+def _record_error(progress: _Progress, error: BaseException, since_s: float) -> None:
     rehearsal = progress.rehearsal
     if rehearsal.is_optional and not progress.has_succeeded:
         return
@@ -172,13 +173,19 @@ def _record_error(progress: _Progress, error: str, since_s: float) -> None:
     if _now_s() - progress.failing_since_s < RehearsalTimeouts.report_delay_ms / 1000:
         return
     if progress.failure is None:
-        log.warning("rehearsal.failed", what=rehearsal.message, error=error)
+        log.warning("rehearsal.failed", what=rehearsal.message, error=_describe_error(error))
     progress.failure = RehearsalFailure(
-        rehearsal.kind.value, rehearsal.target, rehearsal.message, error, rehearsal.hint
+        rehearsal.kind.value,
+        rehearsal.target,
+        rehearsal.message,
+        _describe_error(error),
+        rehearsal.hint,
+        setting=error.setting if isinstance(error, ConfigurationError) else "",
+        is_timeout=isinstance(error, TimeoutError),
     )
 
 
-async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> str | None:
+async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> BaseException | None:
     if rehearsal.is_port_enough and rehearsal.address is not None and not is_thorough:
         return await _find_port_error(*rehearsal.address)
     attempt = asyncio.ensure_future(rehearsal.attempt(is_thorough))
@@ -189,10 +196,9 @@ async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> str | None:
             if port_error is not None and not attempt.done():
                 return port_error
         await asyncio.wait([attempt])
-        error = attempt.exception()
+        return attempt.exception()
     finally:
         await cancel_and_wait(attempt)
-    return None if error is None else _describe_error(error)
 
 
 def _describe_error(error: BaseException) -> str:
@@ -203,12 +209,12 @@ def _describe_error(error: BaseException) -> str:
     return f"unexpected {type(error).__name__} in {Path(place.filename).name}, line {place.lineno}"
 
 
-async def _find_port_error(host: str, port: int) -> str | None:
+async def _find_port_error(host: str, port: int) -> OSError | None:
     """Tell a blocked port from a slow process, for which the kernel still accepts connections."""
     try:
         async with Wait(RehearsalTimeouts.connect_timeout_ms / 1000):
             _, writer = await asyncio.open_connection(host, port)
     except OSError as error:
-        return str(error) or "Connection timed out"
+        return error if str(error) else TimeoutError("Connection timed out")
     writer.close()
     return None

@@ -6,7 +6,11 @@ class HoldfastError(Exception):
 
 
 class ConfigurationError(HoldfastError):
-    """Invalid setting or argument (exit status 2)."""
+    """Invalid setting or argument (exit status 2). ``setting`` is given if a credential in its file is at fault."""
+
+    def __init__(self, *arguments: object, setting: str = "") -> None:
+        super().__init__(*arguments)
+        self.setting = setting
 
 
 class IncompatibleVersionError(ConfigurationError):

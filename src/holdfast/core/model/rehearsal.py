@@ -37,6 +37,10 @@ class RehearsalFailure:
     error: str
     """The words of PostgreSQL, etcd or the operating system."""
     hint: str
+    setting: str = ""
+    """The setting, such as ``tls.cert_file``, if the credential in its file is known to be at fault."""
+    is_timeout: bool = False
+    """True if the rehearsal itself has given up waiting. The ``error`` may report the timeout of another program."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -177,7 +177,8 @@ def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credent
             context.load_verify_locations(settings.ca_file)
     except OSError as error:  # ssl.SSLError is one
         raise ConfigurationError(
-            f"tls.ca_file ({settings.ca_file}) cannot be used: {error}: name a readable file of PEM certificates"
+            f"tls.ca_file ({settings.ca_file}) cannot be used: {error}: name a readable file of PEM certificates",
+            setting="tls.ca_file",
         ) from error
     try:
         with confine(settings.cert_file) as cert_file, confine(settings.key_file) as key_file:
@@ -187,17 +188,19 @@ def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credent
     except OSError as error:
         raise ConfigurationError(
             f"tls.cert_file ({settings.cert_file}) with tls.key_file ({settings.key_file}) cannot be used: {error}: "
-            "name a readable PEM certificate and its unencrypted key"
+            "name a readable PEM certificate and its unencrypted key",
+            setting="tls.cert_file",
         ) from error
     try:
         certificate = _verify_own_certificate(client, server, host)
     except ssl.SSLError as error:
         if defect := describe_certificate_defect(error):
             message = f"tls.cert_file ({settings.cert_file}) is not valid: the certificate {defect}"
-            raise ConfigurationError(message) from error
+            raise ConfigurationError(message, setting="tls.cert_file") from error
         raise ConfigurationError(
             f"tls.cert_file ({settings.cert_file}) is not valid: {getattr(error, 'verify_message', error)}: use a "
-            f"current certificate for server and client authentication from a CA in tls.ca_file ({settings.ca_file})"
+            f"current certificate for server and client authentication from a CA in tls.ca_file ({settings.ca_file})",
+            setting="tls.cert_file",
         ) from error
     issuers = [ca for ca in client.get_ca_certs() if ca["subject"] == certificate["issuer"]]
     expiry = {"host": _get_expiry_s(certificate)} | ({"ca": max(map(_get_expiry_s, issuers))} if issuers else {})

@@ -140,8 +140,9 @@ def test_unusable_files_are_reported_and_not_used(tmp_path: Path) -> None:
     tls = write_credentials(tmp_path / "a", CA)
     before = watch_credentials(tls).get()
     write_atomically(tls.key_file, CA.issue("a", []).key_pem, None)
-    with pytest.raises(ConfigurationError, match=r"tls\.key_file"):
+    with pytest.raises(ConfigurationError, match=r"tls\.key_file") as caught:
         verify_files(tls, None)
+    assert caught.value.setting == "tls.cert_file"
     assert watch_credentials(tls).get() is before
     write_credentials(tmp_path / "a", CA, validity_days=200)
     assert check_certificates(tls) == []
