@@ -1,12 +1,14 @@
-"""Comparison of the components that a cluster should have with those that work."""
+"""Comparison of the components that a cluster should have with those that work.
 
-import re
+A component is an agent, an etcd member, a proxy or the service of the virtual address. `list_components` states what
+has been observed of each, and `describe_components` turns that into findings.
+"""
+
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from holdfast.core.model.components import (
-    BLOCKED_VRRP_PATH,
     Component,
     ComponentKind,
     ProxyHost,
@@ -26,7 +28,6 @@ TARGET_KINDS: Mapping[str, ComponentKind] = {
     RehearsalKind.DCS: ComponentKind.DCS,
     RehearsalKind.DCS_PEER: ComponentKind.DCS,
 }
-_BLOCKED_VRRP_PATH = re.compile(r"(\S+)".join(map(re.escape, BLOCKED_VRRP_PATH.split("{}"))))
 _HINTS = {
     ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` and `systemctl start holdfast-etcd` on {host}, or read the "
     "log of your own etcd. If the data of a member that `holdfast init` has set up is damaged, stop that service, and "
@@ -49,6 +50,7 @@ class ProxyFacts:
 
 
 def find_proxy_host(topology: ClusterTopology, proxy: ProxyRecord) -> str:
+    """Return the name of the proxy's host as `identify_host` gives it, which is empty on a loopback address."""
     return identify_host(topology, parse_hostname(proxy.write_address))
 
 
@@ -57,7 +59,8 @@ def list_new_proxy_hosts(
 ) -> set[str]:
     """Return the hosts to declare: those that are ``configured``, and those on which a proxy has started.
 
-    A proxy behind a load balancer is replaced by one with another address, and a guest belongs to another cluster.
+    A proxy behind a load balancer is omitted, because its successor has another address. So is a proxy of another
+    cluster that serves this one after a major upgrade.
     """
     hosts = {identify_host(topology, host) for host in configured} - stored.keys()
     for proxy in topology.proxies:
@@ -147,8 +150,7 @@ def _list_services_of_address(topology: ClusterTopology, proxies: Sequence[Proxy
     is_complete = all(p.virtual_address for p in proxies if p.record.virtual_write_address)
     for host, state in states.items():
         problem = state["problem"]
-        blocked_path = _BLOCKED_VRRP_PATH.fullmatch(problem or "")
-        shared_by = blocked_path.groups() if blocked_path else ()
+        shared_by = tuple(state.get("blocked_path", ()))
         if problem is None and is_complete and not holders:
             problem = "No host holds the address."
             shared_by = tuple(states)
@@ -176,6 +178,7 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
 
 
 def describe_failure(component: Component, failure: RehearsalFailure) -> Finding:
+    """Return the alarm for a rehearsal that ``component`` reports as failed."""
     place = f"on {component.host}, " if component.kind is ComponentKind.PROXY and component.host else ""
     message = place + failure.message
     return Finding("rehearsal_failed", Severity.ALARM, message, failure.error, failure.hint, component.subject)
