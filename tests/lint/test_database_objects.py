@@ -20,14 +20,14 @@ CREATORS = {
     "features/backup/data_checks.py": "a disposable copy",
     "features/backup/rescue/load.py": "holdfast restore rescue",
     "features/migrate/": "holdfast migrate",
-    "features/upgrade/": "holdfast upgrade major, and holdfast adopt --from",
+    "features/upgrade/": "holdfast upgrade major",
     "features/deploy/apply/": "holdfast apply",
     "features/monitoring/statements/queries.py": "the text of a hint",
     "features/incident/lost/salvage/": "SQLite, and a script that the operator runs",
     "features/incident/reconcile/seen_keys.py": "SQLite",
     "postgres/bootstrap.py": "database postgres of a new cluster",
     "postgres/schema.py": "schema holdfast in database postgres",
-    "postgres/subscription_trigger.py": "holdfast apply, and holdfast adopt --from",
+    "postgres/subscription_trigger.py": "holdfast apply",
 }
 """The sources that may create a permanent object, with the command that asks for it or the object's place."""
 

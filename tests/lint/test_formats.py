@@ -18,6 +18,7 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "ProxySettings.proxy.server_sockets": "The same.",
+    "ImportState": "Only the import read it. Its procedure is still listed, with a hint.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",
     "InterruptedCommits.tokens.*": "Only the command that reads the reports assigned possibly_interrupted.",
@@ -25,7 +26,7 @@ REVIEWED: dict[str, str] = {
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 
-REMOVED_WORKERS = ("worker ConsistencyReader ",)
+REMOVED_WORKERS = ("worker ConsistencyReader ", "worker Importer ")
 """Workers that served only a command whose removal the changelog announces. A release empties this."""
 
 RULES = {"strict", "fixed", "report", "file"}

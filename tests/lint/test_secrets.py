@@ -17,9 +17,6 @@ _PLAIN_SECRETS = {
     # Messages and records that exist to convey the secret.
     "CancelRequest.secret",
     "ExportOptions.webhook_url",
-    "ImportLogin.password",
-    "ImportLogin.superuser_password",
-    "ImportState.conninfo",
     "LoginCheckResult.md5_secret",
     "OwnerLogin.password",
     "ProxyBackends.secret",

@@ -21,9 +21,6 @@ if TYPE_CHECKING:
 
 PRIMARY_REGION_COMMANDS = frozenset(
     {
-        "adopt",
-        "adopt abort",
-        "adopt cutover",
         "apply",
         "backup create",
         "backup expire",

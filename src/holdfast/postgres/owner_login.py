@@ -23,7 +23,6 @@ from holdfast.core.model.quoting import format_name, quote_identifier, quote_lit
 from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.event_triggers import run_without_event_triggers
-from holdfast.postgres.exemption import exempt
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, UNTRACKED, Connection, connect, format_error
 
@@ -240,7 +239,7 @@ async def read_table(
         await _prepare(session, "holdfast_read", query, array_type or session.adapters.types["text"].array_oid)
         # One message, because a recovery conflict would terminate a session that is idle in its transaction.
         statements = "; ".join((*preparations, "EXECUTE holdfast_read(NULL)", cleanup))
-        cursor = await session.execute(exempt(statements).encode())  # an import's role may be a superuser
+        cursor = await session.execute(statements.encode())
     except psycopg.Error as error:
         if session.info.transaction_status is TransactionStatus.INERROR:
             await session.execute(cleanup.encode())

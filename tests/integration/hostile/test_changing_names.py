@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,14 +10,13 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError
+from holdfast.core.model.errors import BackupError, ConfigurationError, PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.features.backup.rescue import load
 from holdfast.features.backup.rescue.source import describe_table
 from holdfast.features.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest
 from holdfast.features.deploy.apply import queries as apply
 from holdfast.features.deploy.apply.types import DatabaseChange
-from holdfast.features.upgrade.importing.source import SourceSession
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres import owner_login
@@ -123,28 +122,22 @@ async def tenant(lab: Lab) -> AsyncIterator[Tenant]:
         yield Tenant(make_conninfo(server.instance.build_superuser_conninfo(), dbname="shop"), owner)
 
 
-async def dump_for_upgrade(lab: Lab, dsn: str) -> str:
+async def dump_for_upgrade(dsn: str) -> str:
     async with CopySource.open(dsn) as source:
         script, refusals = await source.dump_schema()
     assert refusals == []
     return script
 
 
-async def dump_for_import(lab: Lab, dsn: str) -> str:
-    async with aclosing(SourceSession(dsn, "shop")) as source:
-        return await source.dump_schema(str(lab.installation.bin_dir))
-
-
 async def test_schemas_exchanged_during_a_dump_do_not_change_the_function_called(lab: Lab, tenant: Tenant) -> None:
-    for dump, schema in ((dump_for_upgrade, "mine"), (dump_for_import, "tools")):
-        async with tenant.owner.transaction():
-            await tenant.owner.execute("LOCK gate")
-            task = asyncio.create_task(dump(lab, tenant.dsn))
-            await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'relation'")
-            await tenant.owner.execute(EXCHANGE)
-        script = await task
-        assert f"fuzzystrmatch WITH SCHEMA {schema};" in script
-        assert f"code <> {schema}.soundex(" in script
+    async with tenant.owner.transaction():
+        await tenant.owner.execute("LOCK gate")
+        task = asyncio.create_task(dump_for_upgrade(tenant.dsn))
+        await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'relation'")
+        await tenant.owner.execute(EXCHANGE)
+    script = await task
+    assert "fuzzystrmatch WITH SCHEMA mine;" in script
+    assert "code <> mine.soundex(" in script
 
 
 async def test_dump_is_repeated_after_a_change_even_if_undone_but_not_after_routine_work(tenant: Tenant) -> None:
@@ -167,13 +160,6 @@ async def test_dump_is_repeated_after_a_change_even_if_undone_but_not_after_rout
             await count_attempts(CHANGES[0], disturbed=100)
         for change in CHANGES:
             assert await count_attempts(change) == 2, change
-
-
-async def test_import_refuses_an_owners_function_in_an_extension(lab: Lab, tenant: Tenant) -> None:
-    await tenant.owner.execute("ALTER EXTENSION fuzzystrmatch ADD FUNCTION mine.soundex")
-    await tenant.owner.execute("CREATE INDEX ON names ((code || mine.soundex('x')))")
-    with pytest.raises(HoldfastError, match=r"could run function mine\.soundex"):
-        await dump_for_import(lab, tenant.dsn)
 
 
 async def test_transaction_from_before_the_block_of_schema_changes_prevents_a_switch(tenant: Tenant) -> None:

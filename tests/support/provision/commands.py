@@ -4,8 +4,6 @@ Each has a regular expression for its output. A line that starts with ``!`` has 
 by the cluster with that output.
 """
 
-_IMPORT = "adopt --from postgresql://app@127.0.0.1:1 --password-file <(echo secret) --superuser-password-file"
-
 ROUTINE = (
     ("status", "health +ok"),
     ("check setup", "total: .*\\d+ passed"),  # `Workstation.run_doctor` checks which warning is acceptable
@@ -65,10 +63,6 @@ ROUTINE = (
     ("upgrade major status", "no major upgrade is in progress"),
     ("! upgrade major start", "Name the target"),
     *((f"! upgrade major {name}", "no major upgrade") for name in ("cutover", "rollback", "finish", "abort")),
-    (f"! {_IMPORT} <(echo guess)", "permission denied"),
-    (f"! {_IMPORT} cluster/operator/superuser", "of the source"),
-    ("adopt status", "no import is in progress"),
-    *((f"! adopt {name}", "no import is in progress") for name in ("cutover", "abort")),
     ("! region add", "--standby"),
     *((f"! region {name}", "no other region") for name in ("status", "switchover", "promote", "rejoin", "remove")),
     ("backup cancel", "no job is running"),

@@ -123,6 +123,17 @@ def test_procedure_is_listed_until_it_is_forgotten(sim: SimulatedCluster) -> Non
     sim.run("cluster procedure list").shows("no procedure")
 
 
+def test_import_of_an_earlier_release_is_listed_with_a_hint_instead_of_its_commands(sim: SimulatedCluster) -> None:
+    sim.start()
+    record = ProcedureRecord(ProcedureKind.IMPORT, "", "the import", "holdfast adopt cutover", "holdfast adopt abort")
+    sim.put(sim.keys.procedure(record.kind, ""), record.to_json())
+    listed = sim.run("cluster procedure list")
+    listed.shows("the import interrupted holdfast manual admin/import")
+    assert "adopt" not in listed.text + str(sim.run("cluster procedure list --json").json)
+    sim.run("cluster procedure forget import").shows("forgotten holdfast_import")
+    sim.run("cluster procedure list").shows("no procedure")
+
+
 def test_manual_prints_a_page_or_a_section_with_its_subsections(sim: SimulatedCluster) -> None:
     pages = sim.run("manual --json").json["pages"]
     assert sim.run("manual").text.split() == pages

@@ -65,7 +65,6 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.cdc.scenario import CDC_FAILOVER
     from holdfast_lab.drill.game_day import GAME_DAY
     from holdfast_lab.drill.hostile.scenario import HOSTILE_TENANT
-    from holdfast_lab.drill.importing.scenario import IMPORT
     from holdfast_lab.drill.in_place_upgrade import IN_PLACE_UPGRADE
     from holdfast_lab.drill.latent.scenario import LATENT_FAULTS
     from holdfast_lab.drill.major_upgrade import MAJOR_UPGRADE
@@ -83,7 +82,6 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.starvation.scenario import CPU_STARVATION
 
     single = (
-        IMPORT,
         CDC_FAILOVER,
         IN_PLACE_UPGRADE,
         MAJOR_UPGRADE,

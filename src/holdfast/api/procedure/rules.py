@@ -29,7 +29,10 @@ LEFT_BY_FORGETTING: Final = {
         "Slots that retain WAL, and the objects named holdfast_upgrade that block schema changes, may remain. "
         "See `holdfast manual admin/major-upgrade` to remove them."
     ),
-    ProcedureKind.IMPORT: "The replication continues until you run `holdfast adopt abort`.",
+    ProcedureKind.IMPORT: (
+        "The subscriptions holdfast_import, and the slots that retain WAL in the source, may remain. "
+        "See `holdfast manual admin/import` to remove them."
+    ),
     ProcedureKind.CANARY: (
         "The standby's agent rolls the change back. Pending values that the canary withdrew are not restored: "
         "see `holdfast config history`."
@@ -55,6 +58,7 @@ def build_status(record: ProcedureRecord, runners: Iterable[RunnerRecord]) -> Pr
         state = ProcedureState.FAILED
     else:
         state = ProcedureState.WAITING if record.is_waiting else ProcedureState.INTERRUPTED
+    has_commands = record.kind is not ProcedureKind.IMPORT
     return ProcedureStatus(
         record.kind,
         record.name,
@@ -65,8 +69,8 @@ def build_status(record: ProcedureRecord, runners: Iterable[RunnerRecord]) -> Pr
         record.error,
         operator,
         record.started_at_s,
-        resume_command=None if record.is_aborting else record.resume_command,
-        abort_command=None if record.point_of_no_return else record.abort_command,
+        resume_command=record.resume_command if has_commands and not record.is_aborting else None,
+        abort_command=record.abort_command if has_commands and not record.point_of_no_return else None,
     )
 
 
@@ -81,5 +85,7 @@ def describe_status(status: ProcedureStatus) -> str:
 
 
 def describe_commands(status: ProcedureStatus) -> str:
+    if status.kind is ProcedureKind.IMPORT:
+        return "This version can neither continue nor abort an import: see `holdfast manual admin/import`"
     commands = (("continue", status.resume_command), ("abort", status.abort_command))
     return "Run " + ", or ".join(f"`{command}` to {purpose}" for purpose, command in commands if command)

@@ -20,6 +20,7 @@ class ProcedureKind(StrEnum):
     CANARY = "canary"
     APPLY = "apply"
     IMPORT = "import"
+    """Only version 0.3.0 starts an import. Its record can still be listed and forgotten."""
 
 
 class ProcedureState(StrEnum):

@@ -5,7 +5,7 @@ from holdfast.core.features import CommandTable
 COMMANDS = CommandTable(
     summaries={
         "Set up": {
-            "adopt": "Take over a running cluster, or import another server.",
+            "adopt": "Take over a running cluster.",
         },
     },
     functions={

@@ -9,9 +9,8 @@ import click
 
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
-from holdfast.cli.output import StepPrinter, cluster_options, echo, get_cluster_option, json_option, print_json
+from holdfast.cli.output import StepPrinter, echo, json_option, print_json
 from holdfast.core.model.errors import HoldfastError
-from holdfast.features.upgrade.commands.importing import read_login, run_import
 
 if TYPE_CHECKING:
     from holdfast.core.config.settings import NodeSettings
@@ -19,11 +18,10 @@ if TYPE_CHECKING:
     from holdfast.features.adopt.queries import RunningServer
     from holdfast.features.adopt.types import Plan
 
-_AGENT_FILE = Path("/etc/holdfast/agent.toml")
 _config_option = click.option(
     "--config",
     type=click.Path(dir_okay=False, path_type=Path),
-    default=_AGENT_FILE,
+    default=Path("/etc/holdfast/agent.toml"),
     show_default=True,
     help="Configuration file of this host's agent.",
 )
@@ -31,37 +29,17 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="List every chang
 
 
 @click.command()
-@click.option("--from", "uri", metavar="URI", help="Copy this server into the running cluster, and follow it.")
-@click.option(
-    "--password-file",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="File with the password for --from.  [default: $PGPASSWORD]",
-)
-@click.option(
-    "--superuser-password-file",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="File with the password of the cluster's role postgres, which --from requires.",
-)
-@click.option("--exclude", multiple=True, metavar="NAME", help="Do not copy this database, or table of an extension.")
+@_config_option
 @_dry_run_option
-@cluster_options
 @json_option
-def adopt(uri: str | None, exclude: tuple[str, ...], dry_run: bool, as_json: bool, **files: Path | None) -> None:
-    """Take over the running PostgreSQL server on this host without restarting it, or import one with --from.
+def adopt(config: Path, dry_run: bool, as_json: bool) -> None:
+    """Take over the running PostgreSQL server on this host without restarting it.
 
     Run it on the primary, then on each standby, then on the primary again. Start the agents afterwards. Patroni must be
-    paused and stopped first. An interrupted run can be repeated. Here, --config defaults to /etc/holdfast/agent.toml.
-
-    With --from, run it on any machine. The source needs no superuser, and serves its clients until the cutover.
+    paused and stopped first. An interrupted run can be repeated.
     """
-    if uri is not None:
-        run_import(read_login(uri, **files), list(exclude), dry_run, as_json)
-        return
     from holdfast.features.adopt.adopt import plan_adoption
 
-    option, config = get_cluster_option() or ("--config", _AGENT_FILE)
-    if any(files.values()) or exclude or option != "--config":
-        raise click.UsageError("--password-file, --superuser-password-file, --exclude and --dir need --from.")
     _run(config, lambda settings, server, dcs: plan_adoption(settings, config, server, dcs), dry_run, as_json)
 
 

@@ -1,4 +1,4 @@
-"""Major upgrades, by logical replication or in place, and the import of another server."""
+"""Major upgrades, by logical replication or in place."""
 
 from holdfast.core.features import CommandTable
 
@@ -9,9 +9,6 @@ COMMANDS = CommandTable(
         },
     },
     functions={
-        "adopt abort": "holdfast.features.upgrade.commands.importing:abort",
-        "adopt cutover": "holdfast.features.upgrade.commands.importing:cutover",
-        "adopt status": "holdfast.features.upgrade.commands.importing:status",
         "upgrade": "holdfast.features.upgrade.commands.upgrade:upgrade",
     },
 )

@@ -182,8 +182,8 @@ async def scan_table(
 ) -> TableDigest:
     """Hash rows of table ``oid``, whose schema and name are ``name_parts``.
 
-    Both connections must be in a transaction with the same snapshot, and can be one connection. The owner's code can
-    run in ``reader``, but not in ``exporter``, which takes over if ``reader`` may not see every row.
+    Both connections must be in a transaction with the same snapshot. The owner's code can run in ``reader``, but
+    not in ``exporter``, which takes over if ``reader`` may not see every row.
     Raises `PostgresError` and psycopg.Error.
     """
     rows = await (await exporter.execute(_COLUMNS, {"oid": oid})).fetchall()

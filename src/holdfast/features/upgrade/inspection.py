@@ -60,7 +60,7 @@ SELECT datname, datistemplate AND NOT EXISTS (
   FROM pg_database WHERE datname = current_database()
 """
 # The columns for ICU differ between versions. A database's libc version is that of a collation with the same locale.
-LOCALES_QUERY = f"""
+_LOCALES_QUERY = f"""
 WITH d AS (SELECT *, to_jsonb(d) AS j FROM pg_database d WHERE datname = current_database())
 SELECT 'libc', datctype::text, NULL, 'database ' || datname FROM d WHERE datctype <> datcollate
 UNION ALL
@@ -107,18 +107,6 @@ async def read_installation(session: Connection, databases: Sequence[DatabaseFac
     return InstallationFacts(frozenset(parameters), frozenset(extensions), versions)
 
 
-async def run_dump(program: str, dsn: str, settings: str, *options: str) -> str:
-    """Return the output of pg_dump or pg_dumpall, with ``settings`` as PGOPTIONS. Raises `PostgresError`."""
-    keywords = conninfo_to_dict(dsn)
-    variables = {"PGPASSWORD": str(keywords.pop("password", "")), "PGOPTIONS": settings}
-    command = [program, *options, "--encoding=UTF8", "--no-password"]
-    command.append(f"--lock-wait-timeout={UpgradeCopyTimeouts.lock_timeout_ms}")
-    result = await run_executable([*command, f"--dbname={make_conninfo('', **keywords)}"], None, variables=variables)
-    if result.status != 0:
-        raise PostgresError(f"could not dump the source's schema: {result.stderr}")
-    return result.stdout
-
-
 class CopySource:
     """A superuser's connection to one database. All methods can raise `PostgresError`."""
 
@@ -153,7 +141,7 @@ class CopySource:
 
     async def read_database(self) -> DatabaseFacts:
         ((name, is_empty_template),) = await self.fetch(_DATABASE_QUERY)
-        locales = tuple(Locale(*row) for row in await self.fetch(LOCALES_QUERY))
+        locales = tuple(Locale(*row) for row in await self.fetch(_LOCALES_QUERY))
         objects = await read_database_inventory(self.fetch)
         return DatabaseFacts(
             name,
@@ -193,7 +181,15 @@ class CopySource:
         ((bin_dir,),) = await self.fetch("SELECT setting FROM pg_config WHERE name = 'BINDIR'")
         # Another role may own the function of a login trigger.
         settings = build_options({"event_triggers": "off"} if self._connection.info.server_version >= 170000 else {})
-        return await run_dump(f"{bin_dir}/{program}", self._dsn, settings, *options)
+        keywords = conninfo_to_dict(self._dsn)
+        variables = {"PGPASSWORD": str(keywords.pop("password", "")), "PGOPTIONS": settings}
+        command = [f"{bin_dir}/{program}", *options, "--encoding=UTF8", "--no-password"]
+        command.append(f"--lock-wait-timeout={UpgradeCopyTimeouts.lock_timeout_ms}")
+        command.append(f"--dbname={make_conninfo('', **keywords)}")
+        result = await run_executable(command, None, variables=variables)
+        if result.status != 0:
+            raise PostgresError(f"could not dump the source's schema: {result.stderr}")
+        return result.stdout
 
     async def begin_copy(self, secret: str) -> None:
         """Create `COPY_ROLE` with a SCRAM ``secret``, and retain WAL until this connection ends."""

@@ -14,19 +14,14 @@ from typing import Final
 from holdfast.core.model.session_options import ALLOW_DDL, LOGIN_PATTERN
 from holdfast.postgres.exemption import exempt
 
-
-def build_subscription(name: str) -> str:
-    """Return the FROM and WHERE clauses for a subscription of the current database."""
-    return f"""pg_subscription
- WHERE subname = '{name}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"""
-
-
 NAME: Final = "holdfast_upgrade"
 """The name of the schema, the role, the triggers, the publications and the subscriptions."""
 FENCE_VALUE: Final = f"{NAME}.read_fence()"
 LOCK_FENCE: Final = f"LOCK {NAME}.undo IN EXCLUSIVE MODE"
 """Serializes changes of the fence, and the statements that depend on its value."""
-SUBSCRIPTION: Final = build_subscription(NAME)
+SUBSCRIPTION: Final = f"""pg_subscription
+ WHERE subname = '{NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+"""The FROM and WHERE clauses for the upgrade's subscription in the current database."""
 SLOT_PATTERN: Final = "^upgrade_.*_[0-9a-f]{8}$"
 """Matches the results of `get_slot_name`."""
 DDL_EVENTS: Final = ("ddl_command_start", "ddl_command_end", "sql_drop", "table_rewrite")
@@ -173,8 +168,8 @@ SELECT c.*, nspname, c.oid::regclass::text AS name FROM pg_class c JOIN pg_names
 _HAS_NO_KEY: Final = "pg_get_replica_identity_index(c.oid) IS NULL"
 _HAS_NO_IDENTITY: Final = f"CASE relkind WHEN 'r' THEN relreplident <> 'f' AND {_HAS_NO_KEY} END"
 
-READ_COLUMNS: Final = "pg_get_userbyid(relowner), name, oid, nspname, relname, relkind::text"
-TABLES: Final = f"SELECT {READ_COLUMNS} FROM {RELATIONS} WHERE relkind = 'r' ORDER BY relowner, name"
+_READ_COLUMNS: Final = "pg_get_userbyid(relowner), name, oid, nspname, relname, relkind::text"
+TABLES: Final = f"SELECT {_READ_COLUMNS} FROM {RELATIONS} WHERE relkind = 'r' ORDER BY relowner, name"
 SEQUENCES: Final = f"SELECT name, oid, nspname, relname FROM {RELATIONS} WHERE relkind = 'S'"
 UNPREPARED_TABLES: Final = f"""
 SELECT name, relkind = 'r', {_HAS_NO_IDENTITY}
@@ -182,38 +177,26 @@ SELECT name, relkind = 'r', {_HAS_NO_IDENTITY}
    AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = '{NAME}')
 """
 """Name, whether the table stores rows, and whether it lacks a replica identity."""
-
-
-def build_keyless_tables(relations: str) -> str:
-    """Return a query for those of ``relations`` whose rows a subscriber must find by comparing all columns."""
-    return f"""
-SELECT name FROM {relations} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
+KEYLESS_TABLES: Final = f"""
+SELECT name FROM {RELATIONS} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate AND relreplident = 'f')
 """
-
-
-def build_table_refusals(relations: str) -> str:
-    """Return a query for the problem and the fix of each of ``relations`` that must not be published."""
-    return f"""
+"""The tables whose rows a subscriber must find by comparing all columns."""
+REFUSALS: Final = f"""
 SELECT format('table %s has no replica identity', name),
        format('add a primary key that is not deferrable, or run ALTER TABLE %s REPLICA IDENTITY FULL, which is cheap '
               'if rows are only inserted', name)
-  FROM {relations} WHERE {_HAS_NO_IDENTITY}
+  FROM {RELATIONS} WHERE {_HAS_NO_IDENTITY}
 UNION ALL
 SELECT format('the replica identity of table %s would contain the generated column %I', name, attname),
        'add a primary key or a REPLICA IDENTITY USING INDEX without generated columns'
-  FROM {relations} JOIN pg_attribute ON attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
+  FROM {RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
  WHERE CASE relkind WHEN 'r' THEN relreplident = 'f' OR {_HAS_NO_KEY} OR EXISTS (
        SELECT FROM pg_index WHERE indexrelid = pg_get_replica_identity_index(c.oid) AND attnum = ANY (indkey)) END
 UNION ALL
 SELECT format('trigger %I on table %s would also fire for replicated rows', tgname, name),
        'use ALTER TABLE ... ENABLE TRIGGER instead of ENABLE ALWAYS or ENABLE REPLICA'
-  FROM {relations} JOIN pg_trigger ON tgrelid = c.oid WHERE tgenabled IN ('A', 'R') AND tgname <> '{NAME}'
-"""
-
-
-REFUSALS: Final = f"""
-{build_table_refusals(RELATIONS)}
+  FROM {RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE tgenabled IN ('A', 'R') AND tgname <> '{NAME}'
 UNION ALL
 SELECT format('%s {NAME} was not created by the upgrade', kind), 'rename it' FROM (
     SELECT 'schema' FROM pg_namespace WHERE nspname = '{NAME}' AND pg_get_userbyid(nspowner) <> current_user
@@ -312,7 +295,7 @@ EXPOSED_SEQUENCE_VALUES: Final = (
 )
 """These are read by OID, which yields NULL until the first ``nextval``."""
 STORED_RELATIONS: Final = f"""
-SELECT {READ_COLUMNS} FROM {RELATIONS}
+SELECT {_READ_COLUMNS} FROM {RELATIONS}
  WHERE relkind IN ('r', 'm', 'S') AND relispopulated AND NOT ({_IS_EXPOSED_SEQUENCE}) ORDER BY relowner
 """
 """The other relations that have rows of their own."""

@@ -149,7 +149,7 @@ class ReplicatedDatabases:
             found = await session.fetch(objects.REFUSALS)
             found += check_objects(await read_database_inventory(session.fetch))
             found += await session.fetch(UNTRUSTED_CODE)
-            found += await check_keyless_tables(session, objects.RELATIONS)
+            found += await check_keyless_tables(session)
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         for database in await self._list_templates():
             async with self._open_template(database) as template:
@@ -224,7 +224,7 @@ class ReplicatedDatabases:
             if await session.fetch(f"SELECT 1 FROM {SUBSCRIPTION}"):
                 await session.fetch(f"ALTER SUBSCRIPTION {NAME} CONNECTION {conninfo}")
                 continue
-            options = f"{await build_subscription_options(session, session.slot)}, copy_data = false, enabled = false"
+            options = f"{await build_subscription_options(session)}, copy_data = false, enabled = false"
             await session.fetch(
                 f"CREATE SUBSCRIPTION {NAME} CONNECTION {conninfo} PUBLICATION {NAME} WITH ({options}); "
                 f"{_build_origin_advance(start)}"
@@ -493,10 +493,9 @@ class ReplicatedDatabases:
         for (database,) in await self._shared.fetch(_ALL_DATABASES):
             self._sessions.setdefault(database, _FencedSession(self._dsn, database))
         has_role = await self._shared.fetch_value("SELECT to_regrole(%s)", NAME)
-        is_own = f"database = current_database() AND slot_name ~ '{objects.SLOT_PATTERN}'"
         for session in self._sessions.values():
-            await drop_subscription(session, NAME)
-            await drop_slots(session, is_own)
+            await drop_subscription(session)
+            await drop_slots(session)
             await session.fetch(f"DROP PUBLICATION IF EXISTS {NAME}")
             if has_role:
                 await session.fetch(f"DROP OWNED BY {NAME}")

@@ -1,8 +1,8 @@
-"""A session in a replicated database, and the statements that an upgrade and an import share."""
+"""A session in a replicated database, and the statements that an upgrade runs in it."""
 
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import psycopg
@@ -17,7 +17,7 @@ from holdfast.features.upgrade.timeouts import CutoverTimeouts
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.exemption import exempt
 from holdfast.postgres.owner_login import create_login
-from holdfast.postgres.session import Connection, NoResponseError, format_error
+from holdfast.postgres.session import Connection, format_error
 from holdfast.system.waiting import Wait
 
 Rows = list[tuple[Any, ...]]
@@ -55,31 +55,19 @@ SELECT ', run_as_owner' FROM pg_class JOIN pg_roles r ON r.oid = relowner
 class Session:
     """A superuser's connection to one database, opened on first use. Its methods raise `PostgresError`."""
 
-    def __init__(self, dsn: str, database: str, application: str = NAME) -> None:
+    def __init__(self, dsn: str, database: str) -> None:
         self.database = database
         self.label = f"database {database}"
         self.slot = get_slot_name(database)
-        self.dsn = make_conninfo(dsn, dbname=database, application_name=application, connect_timeout=10)
+        self.dsn = make_conninfo(dsn, dbname=database, application_name=NAME, connect_timeout=10)
         self._connection: psycopg.AsyncConnection[tuple[Any, ...]] | None = None
 
     async def connect(self) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         try:
-            self._connection = self._connection or await self._open()
+            self._connection = self._connection or await connect_admin(self.dsn, _SETTINGS, prepare_threshold=None)
         except psycopg.Error as error:
-            raise NoResponseError(f"could not connect to {self.label}: {format_error(error)}") from error
+            raise PostgresError(f"could not connect to {self.label}: {format_error(error)}") from error
         return self._connection
-
-    async def _open(self) -> Connection:
-        return await connect_admin(self.dsn, _SETTINGS, prepare_threshold=None)
-
-    @contextmanager
-    def translate_errors(self) -> Iterator[None]:
-        """Raise `NoResponseError` if the connection is lost in the block, and else `PostgresError`."""
-        try:
-            yield
-        except psycopg.Error as error:
-            is_lost = self._connection is not None and self._connection.closed
-            raise (NoResponseError if is_lost else PostgresError)(f"{self.label}: {format_error(error)}") from error
 
     async def aclose(self) -> None:
         connection = self._connection
@@ -89,11 +77,13 @@ class Session:
 
     async def fetch(self, query: str, *values: object) -> Rows:
         """Return the rows of the last statement. Several statements run as one transaction."""
-        with self.translate_errors():
+        try:
             cursor = await (await self.connect()).execute(query.encode(), values or None)
             while cursor.nextset():
                 pass
             return await cursor.fetchall() if cursor.description else []
+        except psycopg.Error as error:
+            raise PostgresError(f"{self.label}: {format_error(error)}") from error
 
     async def fetch_value(self, query: str, *values: object) -> Any:
         rows = await self.fetch(query, *values)
@@ -181,10 +171,10 @@ async def scan_as_owners(snapshot: Session, tables: Rows, scan: Scan) -> dict[st
     return await read_as_owners(snapshot, tables, read)
 
 
-async def check_keyless_tables(session: Session, relations: str) -> Rows:
-    """Return the problem and the fix for each of ``relations`` whose rows a subscriber could not find."""
+async def check_keyless_tables(session: Session) -> Rows:
+    """Return the problem and the fix for each table whose rows a subscriber could not find."""
     found: Rows = []
-    for (table,) in await session.fetch(objects.build_keyless_tables(relations)):
+    for (table,) in await session.fetch(objects.KEYLESS_TABLES):
         try:
             # Not planned, because the planner evaluates the owner's functions in index expressions.
             await session.fetch(exempt(f"PREPARE probe AS SELECT DISTINCT * FROM ONLY {table}; DEALLOCATE probe"))
@@ -197,22 +187,22 @@ async def check_keyless_tables(session: Session, relations: str) -> Rows:
     return found
 
 
-async def build_subscription_options(session: Session, slot: str) -> str:
+async def build_subscription_options(session: Session) -> str:
     """Return the options of a subscription that uses an existing slot, and confirms only what the standbys have."""
     as_superuser = await session.fetch_value(_RUN_AS_OWNER) or ""
-    return f"create_slot = false, slot_name = {slot}, streaming = off, synchronous_commit = on{as_superuser}"
+    return f"create_slot = false, slot_name = {session.slot}, streaming = off, synchronous_commit = on{as_superuser}"
 
 
-async def drop_subscription(session: Session, name: str) -> None:
-    """Drop a subscription if it exists, and leave its slot."""
-    if await session.fetch(f"SELECT 1 FROM {objects.build_subscription(name)}"):
-        alter = f"ALTER SUBSCRIPTION {name}"
-        await session.fetch(f"{alter} DISABLE; {alter} SET (slot_name = NONE); DROP SUBSCRIPTION {name}")
+async def drop_subscription(session: Session) -> None:
+    """Drop the upgrade's subscription if it exists, and leave its slot."""
+    if await session.fetch(f"SELECT 1 FROM {objects.SUBSCRIPTION}"):
+        alter = f"ALTER SUBSCRIPTION {NAME}"
+        await session.fetch(f"{alter} DISABLE; {alter} SET (slot_name = NONE); DROP SUBSCRIPTION {NAME}")
 
 
-async def drop_slots(session: Session, condition: str) -> None:
-    """Drop the replication slots that meet ``condition``, also if they are in use."""
-    slots = f"pg_replication_slots WHERE {condition}"
+async def drop_slots(session: Session) -> None:
+    """Drop the upgrade's replication slots in this database, also if they are in use."""
+    slots = f"pg_replication_slots WHERE database = current_database() AND slot_name ~ '{objects.SLOT_PATTERN}'"
     await session.fetch(f"SELECT pg_terminate_backend(active_pid, {_TIMEOUTS.lock_wait_ms}) FROM {slots}")
     await session.fetch(f"SELECT pg_drop_replication_slot(slot_name) FROM {slots}")
 

@@ -57,22 +57,3 @@ class CutoverTimeouts:
     """Time for which `start` waits for the standbys to copy the slots, which may need their restart."""
     stalled_ms: int = 300_000
     """Time without progress after which a subscription counts as stopped. One large transaction makes none."""
-
-
-@dataclass(frozen=True, slots=True)
-class ImportTimeouts:
-    """Limits of ``holdfast adopt --from``. They are not settings."""
-
-    lock_timeout_ms: ClassVar[int] = 120_000
-    """Longer than the source needs to notice a lost host, which is ten times ``keepalive_s``."""
-    keepalive_s: ClassVar[int] = 10
-    session_exit_s: ClassVar[float] = 3
-    """Time for which a cutover waits for the source's sessions to end."""
-    sample_interval_s: ClassVar[float] = 3
-    status_interval_s: ClassVar[float] = 1
-    stalled_s: ClassVar[float] = 120
-    """Time for which the workers of the subscriptions may keep failing. Slow ones have no limit."""
-    cutover_stalled_s: ClassVar[float] = 15
-    retries: ClassVar[int] = 200
-    retry_interval_s: ClassVar[float] = 3
-    """With ``retries``, this outlasts a restart of the source."""

@@ -3,11 +3,10 @@
 See docs/internals/decisions/2026-12-28-upgrade-untrusted-code.md.
 """
 
-from string import Template
 from typing import Final
 
 # Stored expressions are searched as text, because pg_depend omits built-in functions.
-_QUERY: Final = Template(r"""
+UNTRUSTED_CODE: Final = r"""
 WITH RECURSIVE
 expression (classid, objid, tree, relation, domain) AS (
     SELECT tableoid, oid, conbin::text, conrelid, contypid FROM pg_constraint
@@ -46,13 +45,13 @@ finding (classid, objid, code, fix) AS (
                        upper(i.type), i.identity) END
       FROM used u JOIN routine r ON (r.classid, r.objid) = (u.refclassid, u.refobjid)
       JOIN routine o ON (o.classid, o.schema, o.name) = (r.classid, r.schema, r.name)
-      JOIN pg_roles a ON a.oid = o.author AND $is_untrusted_routine, pg_identify_object(o.classid, o.objid, 0) i
+      JOIN pg_roles a ON a.oid = o.author AND NOT rolsuper, pg_identify_object(o.classid, o.objid, 0) i
     UNION
     -- A superuser's function can still act on the arguments that the owner chose, as query_to_xml and lo_export do.
     SELECT e.classid, e.objid, format('a call of %s by role %I', p.oid::regprocedure, a.rolname),
            'drop the object until the upgrade has finished, or use a STABLE function that this role may execute'
       FROM expression e LEFT JOIN pg_class c ON c.oid = relation LEFT JOIN pg_type t ON t.oid = domain
-      JOIN pg_roles a ON a.oid = coalesce(relowner, typowner) AND $is_untrusted_expression
+      JOIN pg_roles a ON a.oid = coalesce(relowner, typowner) AND NOT a.rolsuper
      CROSS JOIN regexp_matches(tree, ':(?:op)?funcid (\d+)', 'g') AS called
       JOIN pg_proc p ON p.oid = called[1]::oid
      WHERE NOT has_function_privilege(a.oid, p.oid, 'EXECUTE')
@@ -62,22 +61,5 @@ finding (classid, objid, code, fix) AS (
 SELECT format('%s %s could run %s as a superuser', i.type, i.identity, code), fix
   FROM finding, pg_identify_object(classid, objid, 0) i
  WHERE coalesce(i.schema, '') !~ '^pg_temp' ORDER BY 1
-""")
-UNTRUSTED_CODE: Final = _QUERY.substitute(is_untrusted_routine="NOT rolsuper", is_untrusted_expression="NOT a.rolsuper")
+"""
 """Problem and fix for each such use in the current database. The query itself evaluates no stored expression."""
-
-
-def build_is_dumped(catalog: str, oid: str) -> str:
-    """Return a condition that is true unless an object is built in or belongs to an extension."""
-    return f"""({oid} >= 16384 AND NOT EXISTS (
-        SELECT FROM pg_depend member WHERE (member.classid, member.objid, member.deptype) = ({catalog}, {oid}, 'e')))"""
-
-
-FOREIGN_CODE: Final = _QUERY.substitute(
-    # An import omits event triggers. The owner of an extension can add its own function to it, which the comparison
-    # would run in the source as the import's role.
-    is_untrusted_routine=f"""u.classid <> 'pg_event_trigger'::regclass
-        AND ({build_is_dumped("o.classid", "o.objid")} OR NOT pg_has_role(a.oid, current_user, 'MEMBER'))""",
-    is_untrusted_expression=build_is_dumped("coalesce(c.tableoid, t.tableoid)", "coalesce(c.oid, t.oid)"),
-)
-"""The same for a database of another server, whose superusers' code is not trusted either."""

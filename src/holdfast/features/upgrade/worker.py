@@ -3,7 +3,6 @@
 from typing import Final
 
 from holdfast.api.worker import MethodTable
-from holdfast.features.upgrade.importing.queries import Importer
 from holdfast.features.upgrade.inspection import CopySource
 from holdfast.features.upgrade.local.queries import UpgradedDatabase
 from holdfast.features.upgrade.queries import ReplicatedDatabases
@@ -18,27 +17,6 @@ ALLOWED_METHODS: Final[MethodTable] = {
         CopySource.follow_copy,
         CopySource.mark_wal,
         CopySource.end_copy,
-    ),
-    Importer: (
-        Importer.read_phase,
-        Importer.check,
-        Importer.begin,
-        Importer.copy_roles,
-        Importer.create_databases,
-        Importer.subscribe,
-        Importer.mark_source,
-        Importer.read_progress,
-        Importer.repair_copies,
-        Importer.analyze,
-        Importer.find_changes,
-        Importer.check_cutover,
-        Importer.close_source,
-        Importer.copy_unreplicated,
-        Importer.compare_rows,
-        Importer.commit,
-        Importer.reopen_source,
-        Importer.finish,
-        Importer.abort,
     ),
     ReplicatedDatabases: (
         ReplicatedDatabases.find_refusals,

@@ -34,8 +34,6 @@ def test_plan_is_applied_unless_it_is_a_dry_run_or_has_refusals(
     monkeypatch.setattr(queries, "open_server", contextlib.nullcontext)
     monkeypatch.setattr("holdfast.api.client.ClusterClient.dcs", lambda cluster: sim.dcs)
     command = f"adopt --config {tmp_path}/agent.toml"
-    for option in ("--exclude shop", "--password-file /dev/null"):
-        sim.refuses(f"{command} {option}", "--from")
     sim.run(f"{command} --dry-run").shows("n1 primary", "create", "Overrides", "wal_level", "--dry-run")
     assert sim.run(f"{command} --dry-run --json").json.items() >= {"done": False, "changes": ["create"]}.items()
     plan.refusals.append("patroni")

@@ -1,4 +1,4 @@
-"""The options, the output and the exit status of ``holdfast upgrade major`` and ``holdfast adopt --from``."""
+"""The options, the output and the exit status of ``holdfast upgrade major``."""
 
 import contextlib
 from dataclasses import replace
@@ -11,8 +11,6 @@ from holdfast.api.procedure.types import PlannedStep, ProcedureKind, ProcedureRe
 from holdfast.features.upgrade import cutover, operations
 from holdfast.features.upgrade.commands import in_place, upgrade
 from holdfast.features.upgrade.cutover import CutoverOptions, CutoverResult
-from holdfast.features.upgrade.importing import operations as importing
-from holdfast.features.upgrade.importing.types import ImportCheck, ImportLogin
 from holdfast.features.upgrade.in_place import operations as in_place_operations
 from holdfast.features.upgrade.in_place.operations import InPlaceResult
 from tests.support.agent.context import fake, returning
@@ -22,7 +20,6 @@ __all__ = ["sim"]
 
 STEPS = [PlannedStep("copy", "copy", False, False)]
 UPGRADED = InPlaceResult(True, 15, 18, 40, 12, "strict", steps=STEPS)
-URI = "postgresql://app@source/postgres"
 
 
 @pytest.mark.parametrize(
@@ -72,48 +69,6 @@ def test_status_of_an_upgrade_shows_the_procedure_of_either_method(sim: Simulate
     ):
         sim.put(sim.keys.procedure(record.kind, ""), unreplicated.to_json())
         sim.run("upgrade major status").shows("second", "NOTICE views")
-
-
-def test_import_needs_both_passwords(sim: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    for name in ("source", "superuser"):
-        (tmp_path / name).write_text(name)
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("PGPASSWORD", raising=False)
-    command = f"adopt --from {URI} --superuser-password-file superuser"
-    sim.refuses(command, "--password-file PGPASSWORD")
-    monkeypatch.setenv("PGPASSWORD", "variable")
-    sim.refuses(f"adopt --from {URI}", "--superuser-password-file")
-
-    arguments = sim.stub(importing, "start_import", (STEPS, ImportCheck(["shop"], notices=["roles"])))
-    sim.run(f"{command} --dry-run --exclude crm").shows("1 copy")
-    assert arguments.items() >= {"login": ImportLogin(URI, "variable", "superuser"), "dry_run": True}.items()
-    assert arguments["excluded"] == ["crm"]
-    sim.run(f"{command} --password-file source").shows("holdfast adopt cutover")
-    assert arguments["login"] == ImportLogin(URI, "source", "superuser")
-    document = sim.run(f"{command} --json").json
-    assert document == {"ok": True, "dry_run": False, "databases": ["shop"], "notices": ["roles"]}
-
-
-def test_status_of_an_import_fails_after_an_error_or_with_a_problem(sim: SimulatedCluster) -> None:
-    sim.stub(importing, "read_status", importing.ImportStatus(problems=["schema"]))
-    sim.run("adopt status", 1).shows("no import", "PROBLEM schema")
-    sim.stub(importing, "read_status", importing.ImportStatus())
-    record = ProcedureRecord(ProcedureKind.IMPORT, "", "copy", "holdfast adopt", None)
-    sim.put(sim.keys.procedure(record.kind, ""), record.to_json())
-    sim.run("adopt status").shows("copy interrupted")
-    sim.put(sim.keys.procedure(record.kind, ""), replace(record, error="full").to_json())
-    assert sim.run("adopt status --json", 1).json["procedure"]["error"] == "full"
-
-
-def test_import_is_completed_or_aborted(sim: SimulatedCluster) -> None:
-    cutover = sim.stub(importing, "cut_over", ["sequences"])
-    sim.run("adopt cutover --dry-run").shows("NOTICE sequences", "Nothing")
-    sim.run("adopt cutover --terminate --without-password app").shows("NOTICE sequences", "complete")
-    assert (cutover["options"], cutover["dry_run"]) == (importing.ImportCutoverOptions(("app",), True), False)
-    abort = sim.stub(importing, "abort_import", [])
-    sim.run("adopt abort").shows("is aborted")
-    assert sim.run("adopt abort --without-source --dry-run --json").json == {"ok": True, "dry_run": True, "notices": []}
-    assert (abort["without_source"], abort["dry_run"]) == (True, True)
 
 
 @pytest.fixture
