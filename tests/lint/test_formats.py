@@ -26,7 +26,7 @@ REVIEWED: dict[str, str] = {
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 
-REMOVED_WORKERS = ("worker ConsistencyReader ", "worker Importer ")
+REMOVED_WORKERS = ("worker ConsistencyReader ", "worker Importer ", "worker FactReader read_statement_texts")
 """Workers that served only a command whose removal the changelog announces. A release empties this."""
 
 RULES = {"strict", "fixed", "report", "file"}

@@ -33,7 +33,6 @@ PRIMARY_REGION_COMMANDS = frozenset(
         "config unset",
         "incident outcome",
         "migrate abort",
-        "migrate check",
         "migrate contract",
         "migrate run",
         "restore rescue",

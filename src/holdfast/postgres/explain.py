@@ -22,10 +22,10 @@ from holdfast.core.sql.schemas import list_schemas
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.inventory import Fetch, bind_fetch
 from holdfast.postgres.owner_login import NO_LOGIN_TRIGGERS, create_login
-from holdfast.postgres.session import Connection, format_error, is_rejection
+from holdfast.postgres.session import Connection
 
 PLANNING_TIMEOUT_MS = 60_000
-"""Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
+"""Limit of one call of `make_plan`, including the creation of its login."""
 
 
 _NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
@@ -98,9 +98,6 @@ _WRITE_KEYWORDS: Final = frozenset(("insert", "update", "delete"))
 
 class PlanUnavailableError(PostgresError):
     """Failure to plan a statement. The message never quotes the statement."""
-
-    server_message: str | None = None
-    """The server's reason for rejecting the statement, which may quote it."""
 
 
 def build_prepare_statement(text: str) -> str:
@@ -211,9 +208,7 @@ async def _explain(session: Connection, statements: list[str], refusal: str | No
         if refusal and error.sqlstate in _UNDEFINED_STATES:
             raise PlanUnavailableError(refusal) from None
         # The server's message may quote the statement.
-        failure = PlanUnavailableError(f"could not plan the statement (SQLSTATE {error.sqlstate})")
-        failure.server_message = format_error(error) if is_rejection(error) else None
-        raise failure from None
+        raise PlanUnavailableError(f"could not plan the statement (SQLSTATE {error.sqlstate})") from None
     finally:
         await session.close()
     try:

@@ -42,8 +42,7 @@ _ISOLATION_SETTINGS = {
     "wal_receiver_status_interval": "1s", "wal_receiver_timeout": "60s", "log_error_verbosity": "default",
 }  # fmt: skip
 """These override the copied configuration files, which describe another server."""
-NO_CONNECTIONS_PATH = "/dev/null/connections-are-disabled"
-_NO_CONNECTIONS = {"PGSERVICE": "none", "PGSERVICEFILE": NO_CONNECTIONS_PATH}
+_NO_CONNECTIONS = {"PGSERVICE": "none", "PGSERVICEFILE": "/dev/null/connections-are-disabled"}
 """libpq refuses every connection if it cannot read the service file (manual, "The Connection Service File")."""
 _SOCKET_PREFIX = "holdfast-restore-"
 MIN_PREPARED_TRANSACTIONS = 1000

@@ -52,14 +52,12 @@ def list_workers() -> list[psutil.Process]:
     return [p for p in children if p.info["ppid"] == own_id and "holdfast.agent.worker" in (p.info["cmdline"] or ())]
 
 
-async def test_read_only_worker_reads_neither_rows_nor_statements(cluster: ClusterClient) -> None:
+async def test_read_only_worker_reads_no_rows(cluster: ClusterClient) -> None:
     async with start_worker(cluster, NODE, read_only=True) as worker:
         with pytest.raises(ConfigurationError, match="KeyedTable needs the operator right"):
             await worker.open(KeyedTable, "postgres", "public", "orders")
         reader = await worker.open(FactReader, "postgres")
         assert await reader.describe_table("public", "none") is None
-        with pytest.raises(ConfigurationError, match="read_statement_texts needs the operator right"):
-            await reader.read_statement_texts([])
 
 
 async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: Lab) -> None:

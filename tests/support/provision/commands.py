@@ -55,7 +55,7 @@ ROUTINE = (
     ("! backup mark release", "no backup repository is configured"),
     ("! backup fetch label --to dumps", "use an agent's file"),
     ("! restore rescue orders --dbname postgres", "not archived before the first backup"),
-    ("migrate check - <<< 'create table notes ()' -d 'user=app dbname=app password=change-me'", "\\npassed"),
+    ("migrate run --dry-run - <<< 'create table notes ()' -d 'user=app dbname=app password=change-me'", "line 1: "),
     ("migrate run - <<< 'create table notes ()' -d 'user=app dbname=app password=change-me'", "is finished"),
     ("migrate status", "app  - finished"),
     ("migrate abort -d 'user=app dbname=app password=change-me'", "no unfinished migration"),

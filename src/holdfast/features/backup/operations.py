@@ -4,10 +4,9 @@ Other features use backups through this module, which therefore also exports som
 """
 
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
 from types import NoneType
 
@@ -21,12 +20,10 @@ from holdfast.core.model.quoting import format_name
 from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.backup import archive_rules
-from holdfast.features.backup.cluster_choice import open_cluster as open_cluster
 from holdfast.features.backup.dcs_records import list_jobs
 from holdfast.features.backup.dcs_records import read_summary as read_summary
 from holdfast.features.backup.engines.programs import find_pgbackrest_advice as find_pgbackrest_advice
 from holdfast.features.backup.engines.programs import find_pgbackrest_problem as find_pgbackrest_problem
-from holdfast.features.backup.planning import RestoreTarget
 from holdfast.features.backup.repository import CommittedHistory
 from holdfast.features.backup.repository import Repository as Repository
 from holdfast.features.backup.repository import open_repository as open_repository
@@ -44,13 +41,9 @@ from holdfast.features.backup.types import (
     JobKind,
     JobProgress,
     JobStatus,
-    StageCallback,
     VerificationRecord,
 )
-from holdfast.postgres.installation import Installation
-from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.wal.timelines import parse_history
-from holdfast.system.account import resolve_os_user
 from holdfast.system.threads import run_in_thread
 from holdfast.system.waiting import Wait
 
@@ -284,21 +277,3 @@ async def complete_archive(
         state = archive_rules.advance_state(state, size_bytes, is_lost=False)
     await repository.write_archive_state(replace(state, archived_until_ms=stopped_ms))
     return None
-
-
-@asynccontextmanager
-async def open_restored_copy(
-    repository: Repository, installation: Installation, work_dir: Path, progress: StageCallback
-) -> AsyncIterator[tuple[IsolatedServer, str, datetime | None]]:
-    """Restore the whole archive into ``work_dir``, which is removed afterwards.
-
-    Yields a server that cannot connect to another, the label of the backup, and the time of the last commit. Raises
-    `BackupError` and `HostEnvironmentError`.
-    """
-    from holdfast.features.backup.recovery import open_recovery  # the HA loop's process does not need it
-
-    async with open_recovery(repository, installation, resolve_os_user(None), work_dir, progress) as recovery:
-        plan = await recovery.plan(RestoreTarget())
-        await recovery.restore_files(plan)
-        last_commit = (await recovery.replay(plan)).last_commit
-        yield recovery.server, plan.backup.label, last_commit

@@ -5,10 +5,10 @@ from holdfast.core.features import CommandTable
 COMMANDS = CommandTable(
     summaries={
         "Change": {
-            "migrate": "Check and run schema changes online.",
+            "migrate": "Run schema changes online.",
         },
     },
     functions={
-        "migrate": "holdfast.features.migrate.commands.migrate:migrate",
+        "migrate": "holdfast.features.migrate.commands:migrate",
     },
 )

@@ -145,7 +145,7 @@ def _suggest_remedy(transaction: Transaction, blocking: Statement) -> str:
         return "To accept the lock, put `-- holdfast: direct` before it"
     return (
         f"If the transaction need not be atomic, split it so that line {blocking.line} "
-        f"(`{abbreviate(blocking.text, 60)}`) runs by itself, and check the file again; "
+        f"(`{abbreviate(blocking.text, 60)}`) runs by itself, and run the file again; "
         "`holdfast manual admin/migrations` says when that is safe. "
         "To accept the lock instead, put `-- holdfast: direct` before the transaction"
     )

@@ -1,6 +1,6 @@
 """The types of monitoring that other features use."""
 
 from holdfast.features.monitoring.activity.types import CurrentSessions
-from holdfast.features.monitoring.statements.types import LIMIT_MAX, StatementOrder, StatementStats
+from holdfast.features.monitoring.statements.types import StatementOrder
 
-__all__ = ["LIMIT_MAX", "CurrentSessions", "StatementOrder", "StatementStats"]
+__all__ = ["CurrentSessions", "StatementOrder"]

@@ -279,15 +279,15 @@ def test_saved_node_needs_a_usable_work_directory_and_another_user_than_root(
 
 
 def test_scratch_directory_can_be_entered_but_not_listed_by_others(simulation: Simulation) -> None:
-    with command.make_scratch_dir(simulation.node_dir) as path:
+    with command._make_scratch_dir(simulation.node_dir) as path:
         assert (path.parent, stat.S_IMODE(path.stat().st_mode)) == (simulation.node_dir, 0o711)
         path.rmdir()
-    with pytest.raises(HostEnvironmentError, match="missing"), command.make_scratch_dir(Path("missing")):
+    with pytest.raises(HostEnvironmentError, match="missing"), command._make_scratch_dir(Path("missing")):
         pass
 
 
 def test_progress_is_shown_in_thousandths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "ProgressBars", bars := Mock())
-    with command.show_progress(hidden=False) as progress:
+    with command._show_progress(hidden=False) as progress:
         progress("stage", 0.25)
     bars().show.assert_called_once_with("stage", 250, 1000)

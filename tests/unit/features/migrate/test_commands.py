@@ -9,18 +9,7 @@ from unittest import mock
 import pytest
 
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord
-from holdfast.features.migrate import operations
-from holdfast.features.migrate.check import operations as check_operations
-from holdfast.features.migrate.check.types import (
-    Advice,
-    CheckReport,
-    ComparedQuery,
-    QueryChange,
-    QueryPlan,
-    Rehearsal,
-    RehearsedStatement,
-)
-from holdfast.features.migrate.commands import migrate
+from holdfast.features.migrate import commands, operations
 from holdfast.features.migrate.types import (
     BlockingError,
     FinishedMigration,
@@ -35,7 +24,6 @@ __all__ = ["sim"]
 
 STEPS = MigrationStep(1, "add", Method.BATCHES), MigrationStep(3, "drop", Method.BATCHES, True, "final")
 PLAN = "line 1 add batches !contract", "line 3 drop contract", "final"
-CLEAN = CheckReport((), None, STEPS, None)
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +37,7 @@ def migration(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> mock.AsyncMock
         yield opened
 
     monkeypatch.setattr(operations, "open_migration", open_migration)
-    monkeypatch.setattr(migrate, "read_node_settings", lambda: None)
+    monkeypatch.setattr(commands, "read_node_settings", lambda: None)
     monkeypatch.setenv("PGHOST", "db1")
     monkeypatch.chdir(tmp_path)
     Path("v2.sql").write_text("\ufeffSELECT 1")
@@ -98,66 +86,11 @@ def test_options_reach_the_migration(sim: SimulatedCluster, migration: mock.Asyn
         ("run v9.sql", "v9.sql"),
         ("run latin1.sql", "UTF-8"),
         ("run v2.sql --save-split x", "--save-split"),
-        ("check v2.sql --from s3://b", "--rehearse"),
-        ("check v2.sql --key-file key", "--rehearse"),
-        ("check v2.sql --work-dir .", "--rehearse"),
     ],
 )
 def test_invalid_input_is_refused(sim: SimulatedCluster, arguments: str, facts: str) -> None:
     Path("latin1.sql").write_bytes(b"\xe9")
     sim.refuses(f"migrate {arguments}", facts)
-
-
-ADVICE = (
-    Advice(1, "own", "rewrite"),
-    Advice(2, "a", "", "online"),
-    Advice(5, "a", "", "online"),
-    Advice(7, "b", "", "x"),
-)
-LOCKS = {"t": "ShareLock", "u": "ExclusiveLock", "v": "ShareLock"}
-STATEMENTS = (
-    RehearsedStatement(1, "ALTER", 20, LOCKS, {"t": 2048}, ("i",), True),
-    RehearsedStatement(2, "DROP", 0, error="missing"),
-)
-QUERIES = (
-    ComparedQuery("same", "app", 1, QueryChange.UNCHANGED),
-    *[ComparedQuery("other", "app", 1, QueryChange.NOT_COMPARED, error="temporary")] * 6,
-    ComparedQuery("slow", "app", 2, QueryChange.PLAN_CHANGED, QueryPlan("Index", 8), QueryPlan("Seq", 9000)),
-)
-
-
-@pytest.mark.parametrize(
-    ("report", "status", "lines"),
-    [
-        (replace(CLEAN, is_applied=True), 0, ["v2.sql already applied"]),
-        (replace(CLEAN, lint_error="absent"), 0, ["not linted absent", "Plan", *PLAN, "passed"]),
-        (replace(CLEAN, plan=None, refusal="locks"), 1, ["0 findings", "Plan", "refused locks", "FAILED"]),
-        (replace(CLEAN, advice=ADVICE), 0, ["4", "line 1 own rewrite", "lines 2 5 a online", "line 7 b", "..."]),
-        (
-            replace(CLEAN, rehearsal=Rehearsal("B1", START_MS, STATEMENTS, QUERIES)),
-            1,
-            [
-                *("...", "B1 2026-01-01", "line 1 ALTER", "20 ms", "ShareLock t v sampled !u", "ExclusiveLock u !t"),
-                *("rewrites t 2.0 KiB", "builds i", "line 2 DROP", "FAILED missing", "FAILED"),
-            ],
-        ),
-        (
-            replace(CLEAN, rehearsal=Rehearsal("B1", None, (), QUERIES, ("note",))),
-            0,
-            [
-                *("...", "B1 !restored", "unchanged 1 compared 6 changed 1", "note", "changed 2 calls app slow"),
-                *("before 8 Index", "after 9,000 Seq", *["other", "temporary"] * 5, "1 more --json", "passed"),
-            ],
-        ),
-    ],
-)
-def test_check_prints_advice_plan_and_rehearsal(
-    sim: SimulatedCluster, report: CheckReport, status: int, lines: list[str]
-) -> None:
-    arguments = sim.stub(check_operations, "check_migration", report)
-    sim.run("migrate check v2.sql", status).shows(*lines)
-    assert sim.run("migrate check v2.sql --json", status).json["ok"] is (status == 0)
-    assert (arguments["script"], arguments["rehearse"]) == ("SELECT 1", None)
 
 
 def test_status_lists_the_last_ten_migrations_of_the_selected_database(sim: SimulatedCluster) -> None:

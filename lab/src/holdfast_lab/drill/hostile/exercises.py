@@ -135,14 +135,10 @@ async def _exercise_incident(context: Context, _: Tenant) -> str:
 async def _exercise_migrate(context: Context, tenant: Tenant) -> str:
     path = context.write_file("V1.sql", _MIGRATION)
     database = f"--dbname=user={CLERK} dbname={TENANT} options=-csearch_path=pg_catalog"
-    # The preflight may refuse the renames, but the rehearsal uses a backup.
-    check = await context.run("migrate", "check", path, "--rehearse", database, statuses=(0, 1))
-    errors = [statement["error"] for statement in (check["rehearsal"] or {}).get("statements", ())]
-    require(errors == [None, None], f"the rehearsal failed: {errors}")
     await _run_with_dump(context, tenant, "migrate", "run", path, database)
     context.audited.update(["procedure.started", "procedure.finished"])
     await execute(context.build_dsn(CLERK), "SELECT 'vault.by_code'::regclass")
-    return "rehearsed and ran a migration of another role in the tenant's database"
+    return "ran a migration of another role in the tenant's database"
 
 
 async def _exercise_monitoring(context: Context, _: Tenant) -> str:
@@ -219,4 +215,4 @@ EXERCISES: Final[dict[str, Callable[[Context, Tenant], Awaitable[str]]]] = {
     "region": _exercise_region,
     "upgrade": _exercise_upgrade,
 }
-"""In the order in which they run. A rehearsal needs a backup, and the upgrade removes some of the tenant's code."""
+"""In the order in which they run. The upgrade removes some of the tenant's code."""

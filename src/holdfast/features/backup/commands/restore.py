@@ -224,8 +224,8 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
     elif options.directory is not None:
         load_local_clusters().check_restore_target(options.directory)
     with (
-        make_scratch_dir(None) as scratch_dir,
-        show_progress(hidden=options.as_json) as progress,
+        _make_scratch_dir(None) as scratch_dir,
+        _show_progress(hidden=options.as_json) as progress,
         _suggest_second_repository(options, BackupError),
     ):
         repository = await _open_source(options, scratch_dir, target.time_ms)
@@ -363,7 +363,7 @@ async def _serve_saved_node(options: _Options, directory: Path, kind: str) -> No
     from holdfast.postgres.layout import InstanceLayout
     from holdfast.system.threads import run_in_thread
 
-    with make_scratch_dir(options.work_dir) as scratch_dir:
+    with _make_scratch_dir(options.work_dir) as scratch_dir:
         capture = None
         source = directory
         if options.capture is not None:
@@ -392,7 +392,7 @@ async def _serve_saved_node(options: _Options, directory: Path, kind: str) -> No
 
 
 @contextmanager
-def make_scratch_dir(parent: Path | None) -> Iterator[Path]:
+def _make_scratch_dir(parent: Path | None) -> Iterator[Path]:
     """Yield a temporary directory that the server's user can enter."""
     try:
         path = Path(tempfile.mkdtemp(prefix="holdfast-scratch-", dir=parent)).absolute()
@@ -408,7 +408,7 @@ def make_scratch_dir(parent: Path | None) -> Iterator[Path]:
 
 
 @contextmanager
-def show_progress(*, hidden: bool) -> Iterator[StageCallback]:
+def _show_progress(*, hidden: bool) -> Iterator[StageCallback]:
     bars = ProgressBars(hidden=hidden)
     try:
         yield _adapt_bars(bars)

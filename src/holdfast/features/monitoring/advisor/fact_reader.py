@@ -292,12 +292,6 @@ class FactReader:
             raise PostgresError("scans are not counted, because track_counts is off")
         return ScanCounts(observed[0][0], {row[0]: (row[1], row[2]) for row in await self._session.fetch(_SCANS_QUERY)})
 
-    async def read_statement_texts(self, ids: list[str]) -> dict[str, str]:
-        """Return the complete texts in pg_stat_statements by ID, except very long ones. They can contain secrets."""
-        async with aclosing(self._new_session(DATABASE)) as session:
-            texts = await read_texts(session, await find_extension(session), ids, _STATEMENT_LENGTH_MAX)
-        return {key: text for key, text in texts.items() if len(text) < _STATEMENT_LENGTH_MAX}
-
     async def analyze_statements(self) -> StatementAnalysis:
         """Plan the most expensive statements that read much data per call, with their users' privileges."""
         database = self._database

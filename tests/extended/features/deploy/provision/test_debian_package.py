@@ -111,7 +111,7 @@ def test_package_has_units_extras_bytecode_completion_and_licenses(workstation: 
     unit = host.run("systemctl show --property=FragmentPath,RequiresMountsFor holdfast-agent")
     assert "/lib/systemd/system/holdfast-agent.service" in unit
     assert "/var/lib/holdfast/data" in unit
-    host.run("cd /usr/lib/holdfast/current; bin/squawk -V; bin/python -c 'import obstore, opentelemetry.sdk, pyrage'")
+    host.run("cd /usr/lib/holdfast/current; bin/python -c 'import obstore, opentelemetry.sdk, pyrage'")
     assert host.run("find /usr/lib/holdfast -type f -links 1") == ""  # root would have written missing bytecode
     completion = "COMP_WORDS=(holdfast swit); COMP_CWORD=1; _holdfast_completion holdfast; echo $COMPREPLY"
     assert host.run(f". /usr/share/bash-completion/completions/holdfast; {completion}") == "switchover\n"

@@ -9,7 +9,6 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.migrate import execution, operations
-from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
 from holdfast.features.migrate.forms import PlannedTransaction
 from holdfast.features.migrate.operations import MigrationTarget, open_migration
 from holdfast.features.migrate.pacing import Pacer
@@ -22,7 +21,6 @@ from holdfast.features.monitoring.advisor.index_rules import build_migration
 from holdfast.features.monitoring.advisor.types import IndexProposal
 from holdfast.postgres.session import Connection
 from holdfast_lab.memory_dcs import MemoryDcs
-from tests.support.backup.source import Source, ignore
 from tests.support.dcs.cluster_client import create_client
 from tests.support.postgres.hostile import HostileDatabase
 from tests.support.postgres.lab import PASSWORD, Lab
@@ -277,15 +275,3 @@ async def test_refresh_in_the_copy_does_not_run_the_query_of_a_weaker_role(lab: 
     ):
         await copy.execute('SELECT "a;" FROM stored; REFRESH MATERIALIZED VIEW stored')
         assert await (await copy.execute("SELECT is_called FROM calls")).fetchall() == [(False,)]
-
-
-async def test_check_on_a_restored_backup_elevates_no_code(lab: Lab, database: HostileDatabase) -> None:
-    source = await Source.start(lab)
-    async with await database.create(build_dsn(lab, "postgres")) as owner:
-        await owner.execute(database.format(f"{SETUP}; {TABLE}; CREATE STATISTICS s ON (id + folded()) FROM item"))
-        await owner.execute(OPERATORS)
-    await source.back_up()
-    request = RehearsalRequest([(1, NOT_NULL), (2, REWRITE)], NAME, "postgres")
-    result = await rehearse(request, source.repository, lab.installation, lab.root / "copy", ignore)
-    assert [statement.error for statement in result.statements] == [None, None]
-    database.assert_contained(lab.server_log("a"))

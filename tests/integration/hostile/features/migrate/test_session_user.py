@@ -1,4 +1,4 @@
-"""Backups, rehearsals and rescues run no code of a user-defined object in a superuser's session."""
+"""Backups and rescues run no code of a user-defined object in a superuser's session."""
 
 import pytest
 
@@ -9,21 +9,20 @@ from holdfast.features.backup.rescue.extraction import open_extraction
 from holdfast.features.backup.rescue.load import load_table, resolve_subject
 from holdfast.features.backup.rescue.standby import Workspace
 from holdfast.features.backup.rescue.types import LoadRequest, RescueRequest
-from holdfast.features.migrate.check.rehearsal import RehearsalRequest, rehearse
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast_lab.sandbox.connection import remove_check
 from tests.integration.hostile.test_session_user_in_changes import PLANNED, create_shop, read_final_log
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.lab import Lab
-from tests.support.postgres.session_users import OWNER, list_kinds
+from tests.support.postgres.session_users import list_kinds
 
 pytestmark = pytest.mark.live
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dump_data_checks_and_rescue(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     logs = []
     kill = IsolatedServer.kill
 
@@ -36,7 +35,6 @@ async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pyte
     source = await Source.start(lab)
     instance = source.server.instance
     await create_shop(lab)
-    await source.query(f"ALTER ROLE {OWNER} LOGIN")
     await source.back_up()
 
     await dump_databases(source.repository.store, instance, 1, ["shop"], ignore)
@@ -45,9 +43,6 @@ async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pyte
         await recovery.restore_files(plan)
         await recovery.replay(plan)
         await check_data(recovery.server, [("shop", "SELECT note = 0 FROM app.items, app.shown")], ignore)
-    request = RehearsalRequest([(1, "ALTER TABLE app.items ALTER amount TYPE bigint")], "shop", OWNER)
-    rehearsal = await rehearse(request, source.repository, lab.installation, lab.root / "copy", ignore)
-    assert list(rehearsal.statements[0].rewritten_bytes) == ["app.items"]
 
     async with await connect_admin(instance.build_superuser_conninfo(), dbname="shop") as primary:
         await primary.execute("DROP TABLE app.items")

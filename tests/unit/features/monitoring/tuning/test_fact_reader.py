@@ -101,4 +101,3 @@ async def test_statements_without_a_complete_text_or_a_plan_are_failures(
     analysis = await FactReader(DSN).analyze_statements()
     assert [(query_id, calls) for _, query_id, calls in analysis.proposals] == [("long", 10), ("short", 10)]
     assert [failure.split()[2] for failure in analysis.failures] == ["missing:", "cut:", "failing:"]
-    assert list(await FactReader(DSN).read_statement_texts(["cut", "long"])) == ["long"]

@@ -33,12 +33,10 @@ from holdfast.features.migrate.types import (
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.api.procedure.types import ProcedureStatus
-    from holdfast.features.migrate.check.types import CheckReport
     from holdfast.features.migrate.operations import Migration
     from holdfast.features.migrate.types import FinishedMigration
 
-file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
-dbname_option = click.option(
+_dbname_option = click.option(
     "--dbname",
     "-d",
     default="",
@@ -48,9 +46,6 @@ _restore_point_option = click.option(
     "--restore-point/--no-restore-point",
     default=True,
     help="Create a restore point before the contract phase, if the cluster has a backup.  [default: create it]",
-)
-_single_transaction_option = click.option(
-    "--single-transaction", is_flag=True, help="Run the file as one transaction, like the option of psql."
 )
 _DEFAULTS = MigrationLimits()
 _LIMITS = {
@@ -70,7 +65,6 @@ def _reject_save_split(context: click.Context, parameter: click.Parameter, value
         )
 
 
-_removed_save_split_option = click.option("--save-split", hidden=True, expose_value=False, callback=_reject_save_split)
 
 
 def _common_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
@@ -82,7 +76,7 @@ def _common_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT
         command = click.option(option, type=click.IntRange(minimum), default=default, show_default=True, help=text)(
             command
         )
-    return dbname_option(click.option("--dry-run", is_flag=True, help="Show the steps, and change nothing.")(command))
+    return _dbname_option(click.option("--dry-run", is_flag=True, help="Show the steps, and change nothing.")(command))
 
 
 @click.group()
@@ -90,7 +84,7 @@ def migrate() -> None:
     """Apply SQL migration files without downtime."""
 
 
-def read_script(file: Path) -> str:
+def _read_script(file: Path) -> str:
     """Return the text of a UTF-8 file, or of the standard input for ``-``. Raises `ConfigurationError`."""
     try:
         return (sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()).decode("utf-8-sig")
@@ -100,7 +94,7 @@ def read_script(file: Path) -> str:
         raise ConfigurationError(f"could not read {file}: {error.strerror}") from error
 
 
-def build_dsn(cluster: ClusterClient, dbname: str) -> str:
+def _build_dsn(cluster: ClusterClient, dbname: str) -> str:
     """Complete ``--dbname`` and the PG* variables with the cluster's defaults. Raises `ConfigurationError`."""
     from holdfast.features.migrate.connection import complete_dsn
 
@@ -113,80 +107,14 @@ def _find_bin_dir() -> Path | None:
     return node.postgres.bin_dir if node else None
 
 
-@migrate.command()
-@file_argument
-@click.option("--rehearse", is_flag=True, help="Also run the file on a backup that is restored on this host.")
-@click.option("--from", "source", metavar="SOURCE", help="Repository, as in `restore`.  [default: the cluster's]")
-@click.option("--key-file", type=click.Path(dir_okay=False, path_type=Path), help="File with its passphrase.")
-@click.option(
-    "--work-dir",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Directory in which the backup is restored.  [default: $TMPDIR]",
-)
-@click.option("--strict", is_flag=True, help="Also fail for findings that run does not handle, and costlier plans.")
-@_single_transaction_option
-@_removed_save_split_option
-@dbname_option
-@cluster_options
-@json_option
-def check(
-    file: Path,
-    rehearse: bool,
-    source: str | None,
-    key_file: Path | None,
-    work_dir: Path | None,
-    strict: bool,
-    single_transaction: bool,
-    dbname: str,
-    as_json: bool,
-) -> None:
-    """Lint the SQL in FILE, and show its plan. Nothing is changed.
-
-    The exit status is 1 if the preflight refuses the file, or if the rehearsal finds a statement that fails.
-    """
-    from holdfast.features.migrate.check.operations import check_migration
-    from holdfast.features.migrate.check.rules import list_failures
-    from holdfast.features.migrate.commands.check import Rehearser, format_advice, format_rehearsal
-    from holdfast.features.migrate.operations import MigrationTarget
-
-    if not rehearse and (source or key_file or work_dir):
-        raise click.UsageError("--from, --key-file and --work-dir need --rehearse.")
-    script = read_script(file)
-    rehearser = Rehearser(source, key_file, work_dir, as_json=as_json) if rehearse else None
-
-    async def execute(cluster: ClusterClient) -> CheckReport:
-        target = MigrationTarget(
-            cluster, build_dsn(cluster, dbname), _DEFAULTS, StepPrinter(err=True), bin_dir=_find_bin_dir()
-        )
-        run_rehearsal = None if rehearser is None else partial(rehearser.run, cluster)
-        return await check_migration(
-            target, file.name, script, single_transaction=single_transaction, rehearse=run_rehearsal
-        )
-
-    report = run_with_cluster(execute)
-    failures = list_failures(report, strict=strict)
-    if as_json:
-        print_json({"ok": not failures, "failures": failures, **asdict(report)})
-    elif report.is_applied:
-        echo(f"{file.name} is already applied")
-    else:
-        echo("\n".join((*format_advice(report), "", "Plan:")))
-        if report.plan is None:
-            echo(expand_commands(f"refused: {report.refusal}"))
-        else:
-            print_migration_plan(report.plan)
-        if report.rehearsal is not None:
-            echo("\n".join(("", *format_rehearsal(report.rehearsal))))
-        echo(f"\nFAILED: {'; '.join(failures)}" if failures else "\npassed")
-    click.get_current_context().exit(EXIT_FAILED if failures else 0)
 
 
 @migrate.command()
-@file_argument
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--contract", is_flag=True, help="Also run what follows the comment `-- holdfast: contract`.")
 @click.option("--direct", is_flag=True, help="Run the file as written without a rehearsal, and accept long locks.")
-@_single_transaction_option
-@_removed_save_split_option
+@click.option("--single-transaction", is_flag=True, help="Run the file as one transaction, like the option of psql.")
+@click.option("--save-split", hidden=True, expose_value=False, callback=_reject_save_split)
 @click.option("--name", help="Name under which the migration is recorded.  [default: the file's name]")
 @click.option("--again", is_flag=True, help="Run SQL that has, or may have, been applied before.")
 @_restore_point_option
@@ -197,7 +125,7 @@ def run(file: Path, name: str | None, **options: Any) -> None:
     Each transaction stays atomic and in order. A file that would block clients for long is refused before anything
     changes. After an interruption, run the command again to continue. A file is applied only once.
     """
-    script = read_script(file)
+    script = _read_script(file)
     path = None if str(file) == "-" else str(file.absolute())
     flags = {flag: options.pop(flag) for flag in ("contract", "direct", "single_transaction", "again", "restore_point")}
     _execute(lambda migration: migration.run(name or file.name, script, path=path, **flags), **options)
@@ -208,7 +136,7 @@ def run(file: Path, name: str | None, **options: Any) -> None:
 @_common_options
 def contract(restore_point: bool, **options: Any) -> None:
     """Run what follows `-- holdfast: contract` in the unfinished file. It succeeds if there is none."""
-    _execute(lambda migration: migration.contract(read_script, restore_point=restore_point), **options)
+    _execute(lambda migration: migration.contract(_read_script, restore_point=restore_point), **options)
 
 
 @migrate.command()
@@ -260,7 +188,7 @@ def _execute(
     async def execute(cluster: ClusterClient) -> MigrationResult:
         progress = StepPrinter(err=as_json)
         target = MigrationTarget(
-            cluster, build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run, _find_bin_dir()
+            cluster, _build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run, _find_bin_dir()
         )
         async with open_migration(target) as migration:
             return await action(migration)
@@ -283,7 +211,7 @@ def _execute(
     elif is_abort:
         echo(f"the rest of {result.name} {'would be' if dry_run else 'is'} given up; its committed transactions remain")
     elif result.state is MigrationState.PLANNED:
-        print_migration_plan(result.steps)
+        _print_plan(result.steps)
     elif result.state is MigrationState.AWAITING_CONTRACT:
         command = f"holdfast migrate contract --dbname {shlex.quote(result.database)}"
         echo(expand_commands(f"{result.name} waits for contract. Run `{command}` to complete it"))
@@ -291,7 +219,7 @@ def _execute(
         echo(f"{result.name} is {result.state.replace('_', ' ')}")
 
 
-def print_migration_plan(steps: Iterable[MigrationStep]) -> None:
+def _print_plan(steps: Iterable[MigrationStep]) -> None:
     """Print each transaction with its method."""
     for step in steps:
         phase = ", in the contract phase" if step.is_contract else ""

@@ -1,1 +1,0 @@
-"""Commands: argument parsing and output."""
