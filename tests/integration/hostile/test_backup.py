@@ -77,7 +77,7 @@ async def test_dump_verification_and_rescue_elevate_no_code(lab: Lab) -> None:
 
 
 async def test_restore_and_verification_do_not_read_a_foreign_heartbeat(lab: Lab) -> None:
-    """Without an agent, as in a repository of plain pgBackRest, any role with CREATE can take the schema's name."""
+    """Until an agent has created the schema, any role with CREATE can take its name."""
     source = await Source.start(lab)
     await source.query(FOREIGN_HEARTBEAT)
     await source.back_up()

@@ -203,7 +203,7 @@ def test_restore_from_the_files_of_a_backup_does_not_inherit_the_sizes_of_its_ho
     text = make_writer(tmp_path, memory_bytes=2**30, parameters={"work_mem": "7MB"}).render(RuntimeConfig())
     assert "shared_buffers = '256MB'" in text
     (data_dir / "holdfast.conf").write_text(text)
-    files = convert_backup_files(ConfigReader(data_dir, lambda _: True).read(), {})
+    files = convert_backup_files(ConfigReader(data_dir, lambda _: True).read())
     assert files.effective == {"holdfast.sizing": "on", "work_mem": "7MB"}
 
 

@@ -53,7 +53,7 @@ async def read_archive(repository: Repository) -> Archive:
     # The reverse of the order of writing, so that a running archiver does not make anything seem to be missing.
     backups = await repository.list_backups()
     mark = await repository.read_archive_state()
-    segments = await repository.list_wal()
+    segments = await repository.engine.list_wal()
     history = await repository.read_history() or CommittedHistory(1, "")
     archive = Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(segments), tuple(backups), mark)
     archive = replace(archive, damaged=find_damaged((await repository.list_verifications()).values()))

@@ -42,6 +42,11 @@ async def choose_cluster(
     Raises `BackupError` if the repository is unreachable or empty, and `ConfigurationError` unless one cluster matches.
     """
     records = await list_clusters(settings, cluster_id)
+    if not records and "backup" in await open_store(settings).list_directories():
+        raise BackupError(
+            f"{settings.repository} was written by pgBackRest without Holdfast. Restore it with `pgbackrest restore`, "
+            "and adopt the server; see `holdfast manual admin/restore`"
+        )
     if not records:
         raise BackupError(
             f"{settings.repository} contains no backups. Check the location and that it is mounted, or take a backup"

@@ -66,8 +66,6 @@ async def write_configuration(
 
 async def list_versions(repository: Repository) -> list[ConfigurationVersion]:
     """Return the versions that exist or should exist, oldest first. Raises `BackupError`."""
-    if repository.is_plain:
-        return []
     names = [*await repository.store.list_objects(_INDEX), *await repository.store.list_objects(_DIRECTORY)]
     matches = filter(None, map(_NAME.search, names))
     return sorted({ConfigurationVersion(int(m[1], 16), Lsn(int(m[2], 16)), int(m[3]), m[4]) for m in matches})

@@ -266,7 +266,7 @@ async def complete_archive(
     if state is None or state.archived_lsn >= end.lsn:
         return None
     await repository.write_history(CommittedHistory(end.timeline, history))
-    archived = await repository.list_wal()
+    archived = await repository.engine.list_wal()
     for lsn in range(state.archived_lsn, end.lsn, size_bytes):
         path = locate(lsn + size_bytes) / wal.name_segment(lsn)
         if path.name not in archived:

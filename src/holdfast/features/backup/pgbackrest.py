@@ -36,7 +36,6 @@ _NOT_IN_ARCHIVE_STATUS: Final = 1
 _PROGRESS: Final = re.compile(r", (\d+(?:\.\d+)?)%\)")
 _LABEL: Final = re.compile(r"backup/[^/]+/(\d{8}-\d{6}F[^/]*)/")
 _SEGMENT: Final = re.compile(r"/([0-9A-F]{24})-[0-9a-f]{40}(?:\.\w+)?$")
-_HISTORY: Final = re.compile(r"/([0-9A-F]{8})\.history$")
 _DAMAGE: Final = re.compile(
     r"\A\[(026|029|045|055|075|095)\]|\b(Checksum|Format|JsonFormat|ArchiveDuplicate|FileMissing|Crypto)Error\b"
 )
@@ -73,7 +72,6 @@ class PgBackRest:
     store: ObjectStore
     passphrase: Secret | None
     work_dir: Path
-    stanza: str = STANZA
     _database: Database | None = None
     _listed_stems: set[str] = field(default_factory=set)
 
@@ -88,7 +86,7 @@ class PgBackRest:
         current = (await self._read_info())["db"][-1]
         entry = re.compile(rf'^{current["id"]}={{"db-catalog-version":(\d+),"db-control-version":(\d+),', re.MULTILINE)
         for name in ("backup.info", "backup.info.copy"):
-            result = await self._run(f"read {name}", ["repo-get", f"backup/{self.stanza}/{name}"], may_fail=True)
+            result = await self._run(f"read {name}", ["repo-get", f"backup/{STANZA}/{name}"], may_fail=True)
             match = entry.search(result.stdout)
             if match and f"db-catalog-version={match[1]}\ndb-control-version={match[2]}\n" in result.stdout:
                 major = int(float(current["version"]))
@@ -118,11 +116,8 @@ class PgBackRest:
 
     async def list_wal(self) -> set[str]:
         """Return the names of the archived segments."""
-        return await self._list_archive(_SEGMENT)
-
-    async def list_timelines(self) -> set[int]:
-        """Return the timelines whose history files are archived."""
-        return {int(name, 16) for name in await self._list_archive(_HISTORY)}
+        names = await self.store.list_objects(await self._locate_archive())
+        return {match[1] for match in map(_SEGMENT.search, names) if match}
 
     async def backup(self, source: BackupSource, kind: BackupKind, progress: ProgressCallback) -> BackupRecord:
         """Copy the data directory, without waiting for its WAL. Without a base for ``kind``, the backup is full."""
@@ -145,7 +140,7 @@ class PgBackRest:
 
     async def list_labels(self) -> set[str]:
         """Return the labels of all backups that have files, including interrupted ones."""
-        names = await self.store.list_objects(f"backup/{self.stanza}")
+        names = await self.store.list_objects(f"backup/{STANZA}")
         return {match[1] for match in map(_LABEL.match, names) if match}
 
     async def restore(
@@ -195,7 +190,7 @@ class PgBackRest:
         parents = {backup.label: backup.parent for backup in await self.list_backups()}
         for label in sorted(set(labels) & await self.list_labels(), reverse=True):  # dependent backups first
             if label not in parents:
-                await self.store.delete_directory(f"backup/{self.stanza}/{label}")
+                await self.store.delete_directory(f"backup/{STANZA}/{label}")
             elif label not in parents.values():
                 await self._run(f"remove backup {label}", ["expire", f"--set={label}"])
                 del parents[label]
@@ -204,11 +199,7 @@ class PgBackRest:
 
     async def _locate_archive(self) -> str:
         database = await self.read_database()
-        return f"archive/{self.stanza}/{database.major}-{database.number}"
-
-    async def _list_archive(self, pattern: re.Pattern[str]) -> set[str]:
-        names = await self.store.list_objects(await self._locate_archive())
-        return {match[1] for match in map(pattern.search, names) if match}
+        return f"archive/{STANZA}/{database.major}-{database.number}"
 
     async def _verify_segment(self, name: str, path: Path) -> None:
         """Compare a segment with the SHA-1 in its stored name, which archive-get does not check."""
@@ -284,7 +275,7 @@ class PgBackRest:
     def _build_options(self) -> dict[str, object]:
         storage = build_storage_options(self.settings)
         options: dict[str, object] = {
-            "stanza": self.stanza,
+            "stanza": STANZA,
             "lock-path": self.work_dir,
             "spool-path": self.work_dir,
             "compress-type": "zst",

@@ -116,8 +116,7 @@ class Recovery:
                 f"{str(error).rstrip('.')}. For a state before the upgrade to PostgreSQL {cluster.major}, name the "
                 f"earlier version with --cluster-id {cluster.base_id}.VERSION"
             ) from error
-        if not self.repository.is_plain:
-            await self.pins.enter_async_context(self.repository.pin(plan.backup.label))
+        await self.pins.enter_async_context(self.repository.pin(plan.backup.label))
         return plan
 
     async def restore_files(self, plan: RestorePlan, tablespace_dir: Path | None = None) -> ServerFiles:

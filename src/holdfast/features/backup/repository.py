@@ -26,7 +26,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import ClassVar
 
 from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.errors import (
@@ -92,16 +91,9 @@ class CommittedHistory:
 class Repository:
     """An open repository. ``store`` encrypts if the repository does. Every method raises `BackupError`."""
 
-    is_plain: ClassVar[bool] = False
-    """True if pgBackRest wrote it without Holdfast."""
-
     record: RepositoryRecord
     store: ObjectStore
     engine: PgBackRest
-
-    async def list_wal(self) -> set[str]:
-        """Return the names of the segments that a restore may consider."""
-        return await self.engine.list_wal()
 
     async def add_closed_gap(self, gap: WalGap) -> None:
         await self.store.put(f"gaps/{int(gap.start_lsn):016X}-{int(gap.end_lsn):016X}", b"\n")
@@ -296,7 +288,7 @@ async def create_repository(
     store = open_store(settings).descend(f"{cluster.name}-{cluster.cluster_id}")
     record = await _read_record(store, _RECORD_NAME, RepositoryRecord)
     if record is None:
-        await prepare_engine(settings, cluster.major, work_dir)
+        await _prepare_engine(settings, cluster.major, work_dir)
         if await store.list_objects("backups"):  # a new record would have another data key
             raise RepositoryDamageError(
                 f"{store.url}/{_RECORD_NAME} is missing, but the backups exist. Put it back, or move the directory away"
@@ -328,12 +320,12 @@ async def _attach(settings: BackupSettings, store: ObjectStore, record: Reposito
             f"{store.url} was written with {record.engine}, which is no longer supported. Restore it with the version "
             "of Holdfast that wrote it, and set backup.repository to a new location"
         )
-    await prepare_engine(settings, record.cluster.major, work_dir)
+    await _prepare_engine(settings, record.cluster.major, work_dir)
     store = replace(store, marker=store.prefix + _RECORD_NAME)
     return Repository(record, store, PgBackRest(settings, store.descend(PgBackRest.name), passphrase, work_dir))
 
 
-async def prepare_engine(settings: BackupSettings, major: int, work_dir: Path) -> None:
+async def _prepare_engine(settings: BackupSettings, major: int, work_dir: Path) -> None:
     """Check that pgBackRest supports PostgreSQL ``major``, and create ``work_dir``. Raises `HostEnvironmentError`."""
     problem = await run_on_disk_thread(partial(find_pgbackrest_problem, major, uses_http=settings.uses_http))
     if problem is not None:

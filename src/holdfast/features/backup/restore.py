@@ -46,10 +46,8 @@ from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.layout import PATRONI_FILES, WORK_DIR, InstanceLayout
+from holdfast.postgres.layout import WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
-from holdfast.postgres.recovery_parameters import read_required_parameters
-from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.volumes import LOST_AND_FOUND, list_entries, read_tablespace_links, remove_entry
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import lock_exclusively, make_directory, remove_durably, write_durably
@@ -244,8 +242,7 @@ async def _recover(
     if not request.restores_configuration:
         stored = StoredConfiguration(ServerFiles(files.base, files.auto))
     elif stored is None:
-        control_values = await read_required_parameters(server.installation, server.data_dir, server.user)
-        stored = StoredConfiguration(convert_backup_files(files, control_values))
+        stored = StoredConfiguration(convert_backup_files(files))
     # A login trigger of the source must not run in the superuser's sessions.
     position = await recovery.replay(plan, {"event_triggers": "off"} if server.installation.major >= 17 else {})
     progress("Preparing the new cluster", 0)
@@ -279,15 +276,9 @@ async def _recover(
 
 
 async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) -> tuple[list[str], int]:
-    """Set up Holdfast's roles and disable subscriptions. Return notes, and the number of prepared transactions."""
+    """Set the passwords and disable subscriptions. Return notes, and the number of prepared transactions."""
     try:
         session = await server.connect()
-        if not await (
-            await session.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (REPLICATION_ROLE,))
-        ).fetchone():
-            await run_without_event_triggers(
-                bind_fetch(session), f"CREATE ROLE {REPLICATION_ROLE} LOGIN REPLICATION", BOOTSTRAP_SQL
-            )
         for role, password in _read_passwords(settings).items():
             secret = session.pgconn.encrypt_password(password.encode(), role.encode(), b"scram-sha-256").decode()
             await session.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), secret))
@@ -336,8 +327,6 @@ async def _install_configuration(
     make_directory(saved_dir, instance.user)
     write_durably(saved_dir / "postgresql.conf", render_settings(stored.files.effective), instance.user)
     write_durably(saved_dir / "pg_hba.conf", "".join(f"{rule}\n" for rule in stored.files.hba), instance.user)
-    for name in PATRONI_FILES:
-        remove_durably(instance.layout.data_dir / name)
 
     installer = ConfigurationInstaller(instance, stored.files)
     config = await installer.install(

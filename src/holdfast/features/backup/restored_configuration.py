@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -21,13 +21,6 @@ from holdfast.system.files import write_durably
 
 _OVERRIDDEN: Final = frozenset({*DEFAULTS, "wal_level", "synchronous_commit"})
 """Parameters that have no effect in ``postgresql.conf``, because the agent always sets them."""
-_NEEDED_BY_AGENTS: Final = ("max_wal_senders", "max_replication_slots", "superuser_reserved_connections")
-_CONTROL_DEFAULTS: Final = {
-    "max_connections": int(DEFAULTS["max_connections"]),
-    "max_worker_processes": 8,
-    "max_prepared_transactions": 0,
-    "max_locks_per_transaction": 64,
-}
 _SOURCE_ONLY_POLICY: Final = ("paused", "game_day_faults", "game_day_schedule")
 _HBA_OPTIONS: Final = re.compile(r"\s*[^\s=]*=.*")
 """They may contain a password."""
@@ -51,22 +44,11 @@ def adapt_policy(policy: Policy, settings: NodeSettings) -> tuple[Policy, list[s
     return adapted, [f"{name} = {value}" for name, value in omitted.items() if not name.endswith(".zone")]
 
 
-def convert_backup_files(files: ServerFiles, control_values: Mapping[str, int]) -> ServerFiles:
-    """Return the configuration that a backup's own files describe, for a repository that has stored none.
-
-    ``control_values`` are the parameters in its control file, which are known even if the files were elsewhere.
-    """
-    if files.parameters:  # holdfast.conf
-        defaults = {**DEFAULTS, "wal_level": "replica", "synchronous_commit": "on"}
-        own = {n: v for n, v in files.parameters.items() if v != defaults.get(n) and n not in MANAGED_SETTINGS}
-        return replace(files, parameters=own)
-    raised = {n: str(v) for n, v in control_values.items() if v > _CONTROL_DEFAULTS.get(n, v)}
-    parameters = {name: value for name, value in raised.items() if name not in files.effective}
-    parameters |= {name: value for name, value in files.effective.items() if name in _OVERRIDDEN}
-    for name in _NEEDED_BY_AGENTS:
-        if parameters.get(name, "").isdecimal() and int(parameters[name]) < int(DEFAULTS[name]):
-            del parameters[name]
-    return replace(files, parameters=parameters, auto={n: v for n, v in files.auto.items() if n not in _OVERRIDDEN})
+def convert_backup_files(files: ServerFiles) -> ServerFiles:
+    """Return the configuration that a backup's own files describe, for a repository that has stored none."""
+    defaults = {**DEFAULTS, "wal_level": "replica", "synchronous_commit": "on"}
+    own = {n: v for n, v in files.parameters.items() if v != defaults.get(n) and n not in MANAGED_SETTINGS}
+    return replace(files, parameters=own)
 
 
 class ConfigurationInstaller:

@@ -297,11 +297,9 @@ class ObjectStore:
             await self._call("list", directory, self._check_presence)
         return {key.removeprefix(self.prefix): size for key, size in sorted(sizes.items())}
 
-    async def list_directories(self, directory: str = "") -> list[str]:
-        """Return the names of the directories in ``directory``."""
-        return sorted(
-            await self._call("list", directory, partial(self.backend.list_directories, self.prefix + directory))
-        )
+    async def list_directories(self) -> list[str]:
+        """Return the names of the directories at the top of this store."""
+        return sorted(await self._call("list", "", partial(self.backend.list_directories, self.prefix)))
 
     async def delete(self, name: str) -> None:
         await self._call("remove", name, partial(self.backend.delete, self.prefix + name))

@@ -1,4 +1,4 @@
-"""`holdfast restore`, the cluster that the agents then create, and restores from and with plain pgBackRest."""
+"""`holdfast restore`, the cluster that the agents then create, and restores with plain pgBackRest."""
 
 import json
 import re
@@ -33,7 +33,7 @@ from tests.support.backup.plain import Shell, list_files
 from tests.support.backup.source import Source, ignore, start_restore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, read_commands
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
@@ -277,94 +277,37 @@ listen_addresses = ''
 unix_socket_directories = '$PWD'
 archive_mode = on
 archive_command = 'pgbackrest archive-push %p'
-work_mem = 5MB
-max_connections = 150
-max_wal_senders = 2
-max_locks_per_transaction = 99
 END
-mkdir etc
-cp $PGDATA/postgresql.conf $PGDATA/pg_*.conf etc
-if [ $LAYOUT = debian ]; then
-    rm $PGDATA/postgresql.conf $PGDATA/pg_*.conf
-    options="--config_file=$PWD/etc/postgresql.conf --hba_file=$PWD/etc/pg_hba.conf"
-else
-    mv $PGDATA/postgresql.conf $PGDATA/postgresql.base.conf
-    printf '%s\\n' "include 'postgresql.base.conf'" "hba_file = '$PGDATA/pg_hba.conf'" "recovery_target = ''" \\
-        "synchronous_standby_names = 'lost'" "synchronous_commit = local" "wal_level = logical" >$PGDATA/postgresql.conf
-    echo '{}' >$PGDATA/patroni.dynamic.json
-fi
-pg_ctl start --log=source.log -o "$options"
+pg_ctl start --log=source.log
 pgbackrest stanza-create
-psql -c "ALTER SYSTEM SET temp_buffers = 999" -c "ALTER SYSTEM SET recovery_target_name = 'earlier restore'"
 psql -c 'CREATE TABLE t AS SELECT 1 AS n'
-psql -c "CREATE FUNCTION f() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN ASSERT false; END'" \\
-    -c "CREATE EVENT TRIGGER e ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION f()" \\
-    -c 'ALTER EVENT TRIGGER e ENABLE ALWAYS'
 pgbackrest backup --type=full --start-fast
 psql -c 'INSERT INTO t VALUES (2)'
-pgbackrest backup --type=incr --start-fast
-psql -c 'ALTER SYSTEM RESET recovery_target_name'
-touch $PGDATA/standby.signal
-pg_ctl restart --log=source.log
-pg_ctl promote
-psql -c 'INSERT INTO t VALUES (3)' -c 'SELECT pg_sleep(1)'  # the end of a backup is known only to the second
-psql -Atc 'SELECT now()' >time
-psql -c 'INSERT INTO t VALUES (4)'
 pgbackrest check
 pg_ctl stop
 rm -r $PGDATA
 """
-PLAIN_RESTORE = """
-pgbackrest restore --archive-mode=off --type=time --target="$(cat time)" --target-action=promote
-cp etc/* $PGDATA
-pg_ctl start --log=restored.log
+PLAIN_RESULT = """
 while [ $(psql -Atc 'SELECT pg_is_in_recovery()') = t ]; do sleep 0.1; done
+psql -Atc "SELECT array_agg(n ORDER BY n), current_setting('archive_mode') FROM t"
+pg_ctl stop --silent
 """
 
 
-@pytest.mark.parametrize("layout", ["debian", "patroni"])
-async def test_repository_of_plain_pgbackrest_becomes_a_cluster_with_the_data_that_pgbackrest_restores(
-    lab: Lab, layout: str
-) -> None:
+async def test_repository_of_plain_pgbackrest_is_refused_and_the_documented_commands_restore_it(lab: Lab) -> None:
     shell = Shell(lab)
     data_dir = shell.locate("plain")
     repository = shell.home / "repository"
-    options = {"CONFIG": "/dev/null", "STANZA": "shop", "LOG_LEVEL_FILE": "off", "LOCK_PATH": shell.home / "lock"}
-    options |= {"PG1_PATH": data_dir, "PG1_SOCKET_PATH": shell.home, "REPO1_PATH": repository, "COMPRESS_TYPE": "gz"}
-    origin: tuple[object, ...] = "--from", repository
-    if layout == "debian":
-        options |= {"REPO1_CIPHER_TYPE": "aes-256-cbc", "REPO1_CIPHER_PASS": "passphrase"}
-        write_durably(lab.root / "key", "passphrase\n", None)
-        origin += "--key-file", lab.root / "key"
+    options = {"CONFIG": "/dev/null", "STANZA": "main", "LOG_LEVEL_FILE": "off", "LOCK_PATH": shell.home / "lock"}
+    options |= {"PG1_PATH": data_dir, "PG1_SOCKET_PATH": shell.home, "REPO1_PATH": repository}
     shell.variables |= {f"PGBACKREST_{name}": str(value) for name, value in options.items()}
     shell.variables |= {"PGDATA": str(data_dir), "PGHOST": str(shell.home), "PGUSER": "postgres"}
-    await shell.run(PLAIN_SOURCE + PLAIN_RESTORE, LAYOUT=layout)
-    expected = json.loads(await shell.run("psql -Atc 'SELECT json_agg(n ORDER BY n) FROM t'; pg_ctl stop --silent"))
-    assert expected == [1, 2, 3]
-    before = list_files(repository)
-    work_mem = "4MB" if layout == "debian" else "5MB"
+    await shell.run(PLAIN_SOURCE)
+    assert await run_restore(lab, "--from", repository, "--dir", lab.root / "new") == (1, None)
 
-    choice = () if layout == "debian" else ("--stanza", "shop", "--timeline", 1)
-    rows, notes = await restore_and_query(lab, ROWS_AND_SETTING, *origin, *choice)
-    assert rows == [([1, 2] if choice else [1, 2, 3, 4], work_mem)]
-    assert ("postgresql.conf of the source is not in" if layout == "debian" else "archive_command") in notes
-    status, _ = await run_restore(lab, *origin, "--dir", lab.root / "new", "--to-time", await shell.run("cat time"))
-    assert status == 0
-    async with run_cluster(LocalCluster.open(lab.root / "new")) as cluster:
-        await run_json(cluster, "switchover")
-        assert await query_primary(cluster, ROWS_AND_SETTING) == [(expected, work_mem)]
-        assert await query_primary(cluster, "SELECT evtenabled FROM pg_event_trigger WHERE evtname = 'e'") == [("A",)]
-        settings = {
-            "archive_mode": "off",
-            "temp_buffers": "999",
-            "max_locks_per_transaction": "99",
-            "max_wal_senders": "20",
-        }
-        if layout == "patroni":
-            settings |= {"max_connections": "150", "wal_level": "logical", "synchronous_commit": "on"}
-        assert dict(await query_primary(cluster, "SELECT name, setting FROM pg_settings")).items() >= settings.items()
-        await run_json(cluster, "backup", "create")
-    assert list_files(repository) == before
+    (script,) = read_commands("admin/restore.md", "Restoring backups of plain pgBackRest")
+    await shell.run(script)
+    assert await shell.run(PLAIN_RESULT) == "{1,2}|off"
 
 
 async def test_documented_commands_restore_a_writable_server_without_holdfast(

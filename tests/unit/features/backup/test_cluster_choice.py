@@ -1,18 +1,12 @@
-"""The choice among the clusters, major versions, stanzas and timelines of a repository."""
+"""The choice among the clusters and major versions of a repository."""
 
 from dataclasses import replace
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
-from holdfast.features.backup.archived_wal import read_archive
+from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.features.backup.cluster_choice import choose_cluster, open_cluster
-from holdfast.features.backup.pgbackrest import Database, PgBackRest
-from holdfast.features.backup.plain_repository import open_plain_repository
-from holdfast.features.backup.repository import CommittedHistory, Repository
-from holdfast.features.backup.types import ClusterIdentity, RepositoryRecord
-from tests.support.features.backup.history import ARCHIVE, FIRST, SECOND, SIZE, name
+from tests.support.features.backup.history import FIRST
 from tests.support.features.backup.simulation import Simulation, simulation
 
 __all__ = ["simulation"]
@@ -64,63 +58,3 @@ async def test_one_of_several_clusters_is_never_guessed(simulation: Simulation) 
     empty = simulation.settings.model_copy(update={"repository": str(simulation.node_dir)})
     with pytest.raises(BackupError, match="no backups"):
         await choose_cluster(empty, None, None)
-
-
-class TestPlainRepository:
-    """`ARCHIVE` as the stanza ``shop`` of plain pgBackRest."""
-
-    @pytest.fixture(autouse=True)
-    def _stanza(self, simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
-        (simulation.root / "repository/backup/shop").mkdir(parents=True)
-        simulation.engine.contents["00000003.history"] = ARCHIVE.history.text.encode()
-        monkeypatch.setattr(PgBackRest, "read_database", AsyncMock(return_value=Database(1, 16, 77, 0, 0)))
-        monkeypatch.setattr(PgBackRest, "list_timelines", AsyncMock(return_value=set()))
-
-    async def open(self, simulation: Simulation, stanza: str | None = None, timeline: int | None = None) -> Repository:
-        return await open_plain_repository(simulation.settings, stanza, timeline, simulation.root / "engine")
-
-    async def test_newest_timeline_is_the_default(self, simulation: Simulation) -> None:
-        simulation.engine.faults[name(3, 10)] = RepositoryDamageError("bad checksum")
-        repository = await self.open(simulation)
-        cluster = ClusterIdentity("shop", "77", "77", 16, SIZE)
-        assert repository.record == RepositoryRecord(cluster, "pgbackrest", FIRST.started_ms)
-        assert await read_archive(repository) == replace(ARCHIVE, mark=None)
-        assert simulation.engine.reads == ["00000003.history", name(3, 10), name(3, 9)]
-
-    async def test_earlier_timeline_hides_the_wal_of_later_ones(self, simulation: Simulation) -> None:
-        archive = await read_archive(await self.open(simulation, "shop", 1))
-        assert (archive.history, set(archive.segments)) == (CommittedHistory(1, ""), {name(1, n) for n in range(1, 7)})
-
-    async def test_history_file_is_needed_only_by_backups_of_earlier_timelines(self, simulation: Simulation) -> None:
-        simulation.engine.segments = {name(17, 7), name(17, 8)}
-        with pytest.raises(BackupError, match=r"00000011\.history"):
-            await self.open(simulation)
-        simulation.engine.backups = [replace(SECOND, timeline=17)]
-        simulation.engine.segments.add(name(18, 9))
-        archive = await read_archive(await self.open(simulation, timeline=17))
-        assert (archive.history, len(archive.segments)) == (CommittedHistory(17, ""), 2)
-
-    async def test_older_timeline_with_later_wal_or_backups_needs_a_choice(self, simulation: Simulation) -> None:
-        simulation.engine.backups = [FIRST, SECOND, replace(SECOND, timeline=2)]
-        with pytest.raises(ConfigurationError, match="3 is the newest, but 2 has"):
-            await self.open(simulation)
-        simulation.engine.backups = [FIRST]
-        simulation.engine.segments.add(name(1, 11))
-        with pytest.raises(ConfigurationError, match="3 is the newest, but 1 has"):
-            await self.open(simulation)
-        await self.open(simulation, timeline=3)
-
-    async def test_unusable_stanza_is_refused(self, simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
-        async def assert_refused(error_type: type[Exception], detail: str, stanza: str | None = None) -> None:
-            with pytest.raises(error_type, match=detail):
-                await self.open(simulation, stanza)
-
-        await assert_refused(ConfigurationError, "no stanza other.*shop", "other")
-        simulation.engine.faults = {segment: RepositoryDamageError() for segment in ARCHIVE.segments}
-        await assert_refused(RepositoryDamageError, "pgbackrest verify")
-        simulation.engine.backups = []
-        await assert_refused(BackupError, "no online backup")
-        monkeypatch.setattr(PgBackRest, "read_database", Mock(side_effect=RepositoryDamageError))
-        await assert_refused(ConfigurationError, "--key-file")
-        (simulation.root / "repository/backup/other").mkdir()
-        await assert_refused(ConfigurationError, "several .*other, shop")

@@ -39,7 +39,6 @@ from holdfast.features.backup.restore import (
 from holdfast.features.backup.types import VerificationRecord
 from holdfast.postgres.config import read_settings
 from holdfast.postgres.config_files import ServerFiles
-from holdfast.postgres.layout import PATRONI_FILES
 from holdfast.postgres.programs import ProgramResult
 from holdfast.postgres.volumes import read_tablespace_links
 from holdfast.system.files import lock_exclusively
@@ -49,7 +48,6 @@ from tests.support.features.backup.simulation import (
     START_S,
     UNUSABLE,
     Simulation,
-    list_tree,
     simulation,
     write_files,
 )
@@ -98,8 +96,6 @@ async def test_restored_node_is_ready_to_create_a_cluster_with_the_settings_of_t
         {"geqo": "off"}, parameters={"work_mem": "5MB"}, hba=simulation.read_node_settings().postgres.hba
     )
     await simulation.store_configuration(7, StoredConfiguration(files, entries))
-    simulation.engine.files |= dict.fromkeys(PATRONI_FILES, "")
-    simulation.answers["pg_roles"] = [(1,)]
 
     report = await restore(simulation, END)
 
@@ -126,7 +122,6 @@ async def test_restored_node_is_ready_to_create_a_cluster_with_the_settings_of_t
     )
     assert read_config(simulation).parameters == {"work_mem": "5MB"}
     assert (simulation.node_dir / "state" / REQUEST_FILE).exists()
-    assert not set(PATRONI_FILES) & list_tree(simulation.node_dir / "data")
     assert not list(simulation.node_dir.glob("*/*restor*"))
     saved_dir = simulation.node_dir / "data.holdfast" / "source-configuration"
     assert dict(read_settings(saved_dir / "postgresql.conf")) == files.effective
@@ -180,7 +175,7 @@ async def test_login_triggers_are_off_where_they_exist(simulation: Simulation, m
 async def test_without_a_stored_configuration_the_backups_files_apply(
     simulation: Simulation, is_stored: bool, restores_configuration: bool, parameters: dict[str, str], note: str
 ) -> None:
-    simulation.engine.files["global/pg_control"] += "max_connections setting: 400\n"
+    simulation.engine.files["holdfast.conf"] = "max_connections = 400\n"
     if is_stored:
         await simulation.store_configuration(7, configure("5MB"))
     report = await restore(simulation, restores_configuration=restores_configuration)
@@ -216,7 +211,6 @@ async def test_report_names_all_that_differs_from_the_source(simulation: Simulat
     assert report.tablespaces == simulation.engine.tablespaces
     assert read_tablespace_links(simulation.node_dir / "data") == locations
     assert read_config(simulation).parameters == {"max_prepared_transactions": "2"}
-    assert any("CREATE ROLE holdfast_replication" in text for _, _, text in simulation.statements)
     assert ("closed", "postgres", 'ALTER SUBSCRIPTION "b" DISABLE') in simulation.statements
 
 

@@ -94,8 +94,6 @@ def test_contradictory_or_incomplete_options_are_refused() -> None:
         "--dry-run --from repository --repo 2 --work-dir work": "--work-dir",
         "--config node/agent.toml --repo 2": r"\[backup.second\]",
         "--dry-run --from s3://bucket": "^--from: an s3:// repository requires s3_endpoint",
-        "--dry-run --from repository --stanza a --cluster-id 0a": "--stanza and --cluster-id",
-        "--dry-run --from repository --timeline 2": "--timeline",
         "--to-lsn 0/1 --to-name a": "mutually exclusive",
         "--to-time 2026-03-01T14:30": "time zone",
         "--to-time yesterday": "yesterday.* 14:30:00Z",
@@ -215,24 +213,16 @@ def test_time_selects_the_major_version(simulation: Simulation, restore_node: As
         assert restore_node.call_args.args[0].record.cluster.major == major
 
 
-def test_stanza_of_plain_pgbackrest_is_used_unless_holdfast_also_has_backups(
-    simulation: Simulation, restore_node: AsyncMock, monkeypatch: pytest.MonkeyPatch
+def test_repository_of_plain_pgbackrest_is_refused_with_the_alternative(
+    simulation: Simulation, restore_node: AsyncMock
 ) -> None:
-    plain = Mock()
-    monkeypatch.setattr(
-        "holdfast.features.backup.plain_repository.open_plain_repository", AsyncMock(return_value=plain)
-    )
     for directory in ("repository", "plain"):
         (simulation.root / directory / "backup" / "shop").mkdir(parents=True)
-    with pytest.raises(ConfigurationError, match=r"--stanza \(shop\) or --cluster-id \(0a\)"):
-        run("--from repository --dir new")
-    for options, is_plain in (
-        ("repository --cluster-id 0a", False),
-        ("repository --stanza shop", True),
-        ("plain", True),
-    ):
-        run(f"--dir new --from {options}")
-        assert (restore_node.call_args.args[0] is plain) is is_plain
+    with pytest.raises(BackupError, match="pgbackrest restore"):
+        run("--from plain --dir new")
+    restore_node.assert_not_called()
+    run("--from repository --dir new")
+    restore_node.assert_called_once()
 
 
 @pytest.mark.parametrize(

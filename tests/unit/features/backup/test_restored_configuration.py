@@ -69,26 +69,8 @@ def test_policy_loses_only_what_does_not_fit_the_new_cluster(
 
 def test_files_of_an_agent_yield_the_parameters_that_the_operator_has_set() -> None:
     written = {**DEFAULTS, "wal_level": "replica", "port": "1", "max_connections": "400", "work_mem": "5MB"}
-    converted = convert_backup_files(ServerFiles({"geqo": "off"}, parameters=written), {"max_worker_processes": 99})
+    converted = convert_backup_files(ServerFiles({"geqo": "off"}, parameters=written))
     assert converted == ServerFiles({"geqo": "off"}, parameters={"max_connections": "400", "work_mem": "5MB"})
-
-
-@pytest.mark.parametrize(
-    ("base", "control_values", "parameters"),
-    [
-        ({}, {"max_worker_processes": 8, "max_connections": 300, "max_wal_senders": 99}, {}),
-        ({}, {"max_worker_processes": 9}, {"max_worker_processes": "9"}),
-        ({"max_worker_processes": "10"}, {"max_worker_processes": 9}, {}),
-        ({"max_connections": "50", "max_wal_senders": "19", "geqo": "off"}, {}, {"max_connections": "50"}),
-        ({"max_wal_senders": "20"}, {}, {"max_wal_senders": "20"}),
-        ({"max_wal_senders": "1e2"}, {}, {"max_wal_senders": "1e2"}),
-    ],
-)
-def test_files_of_a_plain_server_yield_the_parameters_that_the_agent_would_override(
-    base: dict[str, str], control_values: dict[str, int], parameters: dict[str, str]
-) -> None:
-    converted = convert_backup_files(ServerFiles(base, {"wal_level": "logical", "jit": "off"}), control_values)
-    assert converted == ServerFiles(base, {"jit": "off"}, {**parameters, "wal_level": "logical"})
 
 
 async def install(

@@ -54,8 +54,6 @@ class _Options:
     source: str | None
     cluster_id: str | None
     repo: int
-    stanza: str | None
-    timeline: int | None
     no_configuration: bool
     key_file: Path | None
     config: Path | None
@@ -100,10 +98,6 @@ def _parse_tablespace_map(_context: click.Context, _option: click.Parameter, pai
 @click.option(
     "--repo", type=click.IntRange(1, 2), default=1, help="Use [backup] (1, the default) or [backup.second] (2)."
 )
-@click.option("--stanza", metavar="NAME", help="The stanza, if plain pgBackRest has written several to the repository.")
-@click.option(
-    "--timeline", type=click.IntRange(1), help="The timeline to follow in such a stanza.  [default: the newest]"
-)
 @click.option("--key-file", type=_FILE, help="File with the repository's passphrase.")
 @local_option("--dir", "directory", type=_DIRECTORY, help="Directory of a new local cluster.")
 @click.option("--config", type=_FILE, help="Configuration file of the agent whose data directory is filled.")
@@ -141,9 +135,8 @@ def restore(
 ) -> None:
     """Restore a backup and the WAL archive into a new cluster.
 
-    Only the repository is needed, which plain pgBackRest may have written. Without a target, the whole archive is
-    replayed. Parameters, HBA rules and the policy are restored as of the target. The destination must be empty, and
-    an interrupted restore can be run again.
+    Only the repository is needed. Without a target, the whole archive is replayed. Parameters, HBA rules and the
+    policy are restored as of the target. The destination must be empty, and an interrupted restore can be run again.
     """
     from holdfast.features.backup.planning import RestoreTarget
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -323,24 +316,11 @@ def _suggest_second_repository(options: _Options, error_type: type[HoldfastError
 
 async def _open_source(options: _Options, work_dir: Path, time_ms: float | None = None) -> Repository:
     from holdfast.features.backup.cluster_choice import choose_cluster
-    from holdfast.features.backup.plain_repository import list_stanzas, open_plain_repository
-    from holdfast.features.backup.repository import list_clusters, open_repository
+    from holdfast.features.backup.repository import open_repository
 
-    if options.stanza and options.cluster_id:
-        raise click.UsageError("--stanza and --cluster-id are mutually exclusive.")
     settings = read_backup_settings(options.source, options.config, options.key_file, options.repo)
     with _suggest_second_repository(options, ConfigurationError):
-        stanzas = [] if options.cluster_id else await list_stanzas(settings)
-        if stanzas and not options.stanza and (records := await list_clusters(settings)):
-            raise ConfigurationError(
-                f"{settings.repository} has backups of both plain pgBackRest and Holdfast. Choose with --stanza "
-                f"({', '.join(stanzas)}) or --cluster-id ({', '.join(r.cluster.cluster_id for r in records)})"
-            )
-        if stanzas or options.stanza:
-            return await open_plain_repository(settings, options.stanza, options.timeline, work_dir / "engine")
         cluster = await choose_cluster(settings, None, options.cluster_id, time_ms, options.label)
-        if options.timeline is not None:
-            raise click.UsageError("A restore of Holdfast's backups follows the committed history: omit --timeline.")
         return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
 
 
