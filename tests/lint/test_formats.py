@@ -18,6 +18,8 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "ProxySettings.proxy.server_sockets": "The same.",
+    "NodeReport.archive_fallback": "It is optional in 0.3.0, whose promotion then needs --skip-archive.",
+    **{f"NodeSettings.backup.peer_{name}": "It is ignored." for name in ("repository", "s3_endpoint", "s3_region")},
     "ImportState": "Only the import read it. Its procedure is still listed, with a hint.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",

@@ -4,7 +4,11 @@ from collections.abc import Iterable, Mapping
 from typing import Final, cast
 
 _AUTOPREWARM: Final = "use the ramp and PostgreSQL's autoprewarm; see `holdfast manual admin/overload`"
+_STREAM_ONLY: Final = "a standby region only streams; see `holdfast manual admin/regions`"
 REMOVED_SETTINGS: Final = {
+    "backup.peer_repository": _STREAM_ONLY,
+    "backup.peer_s3_endpoint": _STREAM_ONLY,
+    "backup.peer_s3_region": _STREAM_ONLY,
     "policy.prewarm_max_list_kib": _AUTOPREWARM,
     "policy.prewarm_mib_per_s": _AUTOPREWARM,
     "proxy.server_sockets": "the proxy finds the socket of a local server itself; see `holdfast manual admin/pooling`",
