@@ -4,14 +4,12 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
-from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
     StepPrinter,
     cluster_options,
@@ -65,8 +63,6 @@ def _reject_save_split(context: click.Context, parameter: click.Parameter, value
         )
 
 
-
-
 def _common_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Add the options that `_execute` takes."""
     command = cluster_options(json_option(command))
@@ -105,8 +101,6 @@ def _find_bin_dir() -> Path | None:
     """Return the programs of a local cluster, or of the agent on this host."""
     node = read_node_settings()
     return node.postgres.bin_dir if node else None
-
-
 
 
 @migrate.command()
