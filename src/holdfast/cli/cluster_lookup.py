@@ -21,9 +21,6 @@ if TYPE_CHECKING:
 
 PRIMARY_REGION_COMMANDS = frozenset(
     {
-        "adopt",
-        "adopt abort",
-        "adopt cutover",
         "apply",
         "backup create",
         "backup expire",
@@ -36,7 +33,6 @@ PRIMARY_REGION_COMMANDS = frozenset(
         "config unset",
         "incident outcome",
         "migrate abort",
-        "migrate check",
         "migrate contract",
         "migrate run",
         "restore rescue",

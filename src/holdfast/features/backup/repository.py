@@ -7,7 +7,7 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
   adds the other region's as ``<its own newest timeline>_<timeline>.history``, because that timeline can be lower
 - ``configuration/``, ``configuration-index/``: the settings over time (`holdfast.features.backup.configuration`)
 - ``progress/``: the `ArchiveState` of each epoch
-- ``second-repository``: ``true`` if the cluster also archives to another repository, which can be ahead of this one
+- ``second-repository``: written by version 0.3.0, and no longer read
 - ``backups/``, ``verifications/``: one record per backup, and a pin for each running restore
 - ``gaps/``: the ranges of WAL that were never archived, as opposed to those that have disappeared
 - ``retention/``: each `RetentionSetting`, as ``<time>-<days>``
@@ -26,7 +26,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import ClassVar
 
 from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.errors import (
@@ -61,7 +60,6 @@ PIN_REMOVAL_TIMEOUT_S = 10
 
 PIN_LIFETIME_S = 3 * 86400
 """Time after which the pin of a restore that was killed has no effect."""
-_SECOND_NAME = "second-repository"
 _PIN_NAME = re.compile(r"backups/([^.]+)\.(\d+)\.\w+\.pin")
 _GAP_NAME = re.compile(r"gaps/([0-9A-F]{16})-([0-9A-F]{16})")
 _HISTORY_NAME = re.compile(r"timelines/([0-9A-F]{8}_)?[0-9A-F]{8}\.history")
@@ -92,16 +90,9 @@ class CommittedHistory:
 class Repository:
     """An open repository. ``store`` encrypts if the repository does. Every method raises `BackupError`."""
 
-    is_plain: ClassVar[bool] = False
-    """True if pgBackRest wrote it without Holdfast."""
-
     record: RepositoryRecord
     store: ObjectStore
     engine: PgBackRest
-
-    async def list_wal(self) -> set[str]:
-        """Return the names of the segments that a restore may consider."""
-        return await self.engine.list_wal()
 
     async def add_closed_gap(self, gap: WalGap) -> None:
         await self.store.put(f"gaps/{int(gap.start_lsn):016X}-{int(gap.end_lsn):016X}", b"\n")
@@ -166,14 +157,6 @@ class Repository:
         except RepositoryDamageError as error:
             hint = "Without a copy, remove the file; a restore then cannot tell whether the newest WAL is missing"
             raise RepositoryDamageError(f"{error}. {hint}") from error
-
-    async def has_second(self) -> bool:
-        """Return whether the cluster had two repositories when an archiver last began to write to this one."""
-        return await self.store.get(_SECOND_NAME) not in (None, b"false")
-
-    async def record_second(self, has_second: bool) -> None:
-        if has_second != await self.has_second():
-            await self.store.put(_SECOND_NAME, b"true" if has_second else b"false")
 
     async def require_present(self) -> None:
         """Raise unless the repository is reachable, and has been neither removed nor recreated."""
@@ -296,7 +279,7 @@ async def create_repository(
     store = open_store(settings).descend(f"{cluster.name}-{cluster.cluster_id}")
     record = await _read_record(store, _RECORD_NAME, RepositoryRecord)
     if record is None:
-        await prepare_engine(settings, cluster.major, work_dir)
+        await _prepare_engine(settings, cluster.major, work_dir)
         if await store.list_objects("backups"):  # a new record would have another data key
             raise RepositoryDamageError(
                 f"{store.url}/{_RECORD_NAME} is missing, but the backups exist. Put it back, or move the directory away"
@@ -328,12 +311,12 @@ async def _attach(settings: BackupSettings, store: ObjectStore, record: Reposito
             f"{store.url} was written with {record.engine}, which is no longer supported. Restore it with the version "
             "of Holdfast that wrote it, and set backup.repository to a new location"
         )
-    await prepare_engine(settings, record.cluster.major, work_dir)
+    await _prepare_engine(settings, record.cluster.major, work_dir)
     store = replace(store, marker=store.prefix + _RECORD_NAME)
     return Repository(record, store, PgBackRest(settings, store.descend(PgBackRest.name), passphrase, work_dir))
 
 
-async def prepare_engine(settings: BackupSettings, major: int, work_dir: Path) -> None:
+async def _prepare_engine(settings: BackupSettings, major: int, work_dir: Path) -> None:
     """Check that pgBackRest supports PostgreSQL ``major``, and create ``work_dir``. Raises `HostEnvironmentError`."""
     problem = await run_on_disk_thread(partial(find_pgbackrest_problem, major, uses_http=settings.uses_http))
     if problem is not None:
