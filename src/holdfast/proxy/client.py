@@ -78,7 +78,6 @@ from holdfast.system.pending_connections import PendingConnections
 log = structlog.get_logger(__name__)
 
 _Result = TypeVar("_Result")
-_ENABLE_HINT = "Run ENABLE in the admin console (database pgbouncer) to accept clients again."
 _CHANNEL_BINDING_HINT = "An intermediary terminates TLS. If that is intended, connect with channel_binding=disable."
 _SHUTTING_DOWN = m.fatal("57P01", "the proxy is shutting down", hint="Connect again.")
 _UNUSED_BUFFER = bytearray()
@@ -781,14 +780,12 @@ class ProxyClient(asyncio.Protocol):
         if login.database == CONSOLE_DATABASE:
             if self._provisional is not None:
                 await self._provisional.replace_cached(self._endpoint)
-            console = context.admin_console.open_session(self, login, process_id, secret)
+            console = context.admin_console.open_session(self, login)
             self._send_login_response(SERVER_PARAMETERS, process_id, secret)
             self._attach_handler(console)
             return
         if refusal := context.find_refusal(is_replication=get_replication_mode(login.parameters) is not None):
             raise _LoginRejectedError(refusal)
-        if not self._endpoint.databases.accepts_logins(login.database):
-            raise _LoginRejectedError(m.fatal("57P03", f'database "{login.database}" is disabled', hint=_ENABLE_HINT))
         if get_replication_mode(login.parameters) is not None:
             await self._start_replication(login)
             return

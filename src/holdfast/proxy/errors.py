@@ -183,9 +183,9 @@ def build_writes_rejected_error(reason: str) -> m.ErrorReport:
     return m.error("53100", f"statements that add data are rejected: {reason}", hint=hint)
 
 
-def build_database_paused_error(database: str, hold_timeout_ms: int) -> m.ErrorReport:
-    text = f'database "{database}" is paused, and the statement waited for {hold_timeout_ms} ms'
-    advice = 'Run RESUME in the admin console (database "pgbouncer") to end the pause.'
+def build_cluster_switch_error(hold_timeout_ms: int) -> m.ErrorReport:
+    text = f"the proxy is switching to another cluster, and the statement waited for {hold_timeout_ms} ms"
+    advice = "Run `holdfast status` to see the state of the major upgrade."
     return _build_retryable_error(CANNOT_CONNECT_NOW, text, advice)
 
 

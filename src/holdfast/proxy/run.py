@@ -42,6 +42,7 @@ from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchRes
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.proxy.address_record import AddressPublisher
 from holdfast.proxy.admin.proxy_view import ProxyView
+from holdfast.proxy.admin.reconnect import Reconnector
 from holdfast.proxy.admin.session import AdminConsole
 from holdfast.proxy.admin.settings import is_reloadable, reload
 from holdfast.proxy.admission.admission import Admission
@@ -191,7 +192,8 @@ class Proxy:
         # One process of a service rehearses. A proxy without a configuration file is no service.
         self._rehearses: bool = home._rehearses if home else read_settings is not None and self.group.number <= 1
         self.admin_console = AdminConsole(self._build_view(), self.group.supervisor)
-        reconnect = self.admin_console.commands.reconnect_matching
+        self.reconnector = Reconnector(self.admin_console.proxy)
+        reconnect = self.reconnector.reconnect
         self._canary = CanaryController(keys, self.replicas, self.observer, self._sessions.values(), reconnect)
 
     def _create_peers(self) -> None:
@@ -335,8 +337,6 @@ class Proxy:
             listeners=self.ports.listeners,
             clients=self.clients,
             sessions=self._sessions,
-            replication=self.replication,
-            notify_availability_changed=self._refresh_routing,
             configure=home.configure,
             read_settings=home._read_settings,
             reload_findings=home._reload_findings,
@@ -421,7 +421,7 @@ class Proxy:
             timeout_enforcer.run,
             self.replicas.run,
             self._canary.run,
-            self.admin_console.commands.run,
+            self.reconnector.run,
             self.admin_console.averages.run,
             *more_services,
         ]
@@ -724,11 +724,7 @@ class Proxy:
         return self._home._sessions.get(key) or (guest._sessions.get(key) if guest else None)
 
     def _has_cancel_key(self, process_id: int, secret: bytes) -> bool:
-        return (
-            self._find_session(process_id, secret) is not None
-            or self.admin_console.has_cancel_key(process_id, secret)
-            or self.replication.has_cancel_key(process_id, secret)
-        )
+        return self._find_session(process_id, secret) is not None or self.replication.has_cancel_key(process_id, secret)
 
     async def answer_peer(self, request: PeerRequest) -> PeerReply:
         """Execute another process's request. It is never passed on, so it cannot loop."""
@@ -757,7 +753,6 @@ class Proxy:
 
     async def _cancel(self, process_id: int, secret: bytes) -> None:
         session = self._find_session(process_id, secret)
-        self.admin_console.cancel(process_id, secret)
         if session is None:
             await self.replication.cancel(process_id, secret)
         if session is not None and (server := session.cancel()) is not None:
@@ -813,7 +808,7 @@ class Proxy:
         for endpoint in self.endpoints.values():
             endpoint.configure(settings)
         if transport_changed:
-            self.admin_console.commands.reconnect(None)
+            self.reconnector.reconnect()
 
     def _load_credentials(self, settings: ProxySettings) -> bool:
         """Apply TLS and authentication settings; return whether the transport to the servers has changed."""

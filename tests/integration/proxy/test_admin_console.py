@@ -19,11 +19,7 @@ from tests.support.proxy.servers import PASSWORD, USER, Server
 
 SAME = [
     "show version", "show version;", "SHOW  VERSION ; ", 'show "version"', "show", "show foo", "show version extra",
-    "select 1", "pause nosuchcommand nosuch", "disable", "kill", "enable", "resume", "resume app", "pause 1 2",
-    "kill pgbouncer", "pause pgbouncer", "set foo=1", "set datestyle to iso", "set max_client_conn=50",
-    "SET max_client_conn = '60'", "set max_client_conn to 70", 'pause "app"', "pause app", 'resume "app"',
-    "disable app", "enable app", "reconnect", "reconnect app", "wait_close", "wait_close app", "kill app",
-    "resume app", "pause", "pause", "resume", "reload", "show help", "reload now",
+    "select 1", "disable", "kill", "enable", "set foo=1", "set datestyle to iso", "reload", "show help", "reload now",
 ]  # fmt: skip
 """Commands that both consoles must reject, or complete with the same tag."""
 
@@ -73,7 +69,7 @@ async def test_console_works_with_psql_scripts(console: Cluster, bin_dir: Path) 
     assert (wrong.returncode, wrong.stdout) == (1, "")
     assert "invalid command 'selekt', use SHOW HELP;" in wrong.stderr
     help_ = await asyncio.to_thread(psql, "SHOW HELP")
-    assert "PAUSE [<db>]" in help_.stderr
+    assert "RELOAD" in help_.stderr
 
 
 async def test_console_supports_extended_protocol_drivers(console: Cluster) -> None:
@@ -96,8 +92,8 @@ async def test_console_supports_extended_protocol_drivers(console: Cluster) -> N
         binary = transactional.cursor(binary=True)
         await binary.execute("show lists", prepare=True)
         assert ("databases", 2) in await binary.fetchall()
-        with pytest.raises(psycopg.errors.ActiveSqlTransaction, match="PAUSE cannot run inside"):
-            await transactional.execute("pause")
+        with pytest.raises(psycopg.errors.ActiveSqlTransaction, match="RELOAD cannot run inside"):
+            await transactional.execute("reload")
     await session.close()
 
 
@@ -105,7 +101,7 @@ async def test_console_enforces_admin_and_stats_privileges(console: Cluster) -> 
     console.tmp_path.joinpath("users").read_text()
     stats_user = await console.connect(user="trusted", password="anything", dbname="pgbouncer")
     assert re.match(r"PgBouncer 1\.18\.0 ", await fetch(stats_user, "show version"))
-    for command in ("pause", "kill app", "reload", "set max_client_conn=1", "show fds"):
+    for command in ("reload", "show fds"):
         with pytest.raises(psycopg.errors.InsufficientPrivilege, match="admin access needed"):
             await stats_user.execute(command.encode())
     await stats_user.close()
@@ -145,7 +141,7 @@ async def test_statistics_match_traffic(cluster: Cluster, shared_primary: Server
     await asyncio.gather(first.close(), second.close(), console.close())
 
 
-async def test_set_changes_settings_at_run_time(cluster: Cluster, shared_primary: Server) -> None:
+async def test_larger_pool_serves_waiting_clients_at_once(cluster: Cluster, shared_primary: Server) -> None:
     await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
@@ -153,16 +149,8 @@ async def test_set_changes_settings_at_run_time(cluster: Cluster, shared_primary
     await first.execute("begin")
     waiting = asyncio.create_task(fetch(second, "select 7"))
     await _until_waiting(console)
-    await console.execute("set default_pool_size = 2")
+    proxy.configure(cluster.settings(admin_users=(USER,), pool_mode="transaction", default_pool_size=2))
     assert await waiting == 7
-    await console.execute("set query_wait_timeout = 1.5")
-    assert proxy.settings.timeouts.hold_timeout_ms == 1500
-    with pytest.raises(psycopg.Error, match="SET failed") as refused:
-        await console.execute("set default_pool_size = 0")
-    assert "proxy.default_pool_size: Input should be greater than or equal to 1" in str(refused.value)
-    with pytest.raises(psycopg.Error, match=r"proxy\.write_port in the configuration file"):
-        await console.execute("set listen_port = 1")
-    assert proxy.settings.proxy.default_pool_size == 2
     await asyncio.gather(first.close(), second.close(), console.close())
 
 

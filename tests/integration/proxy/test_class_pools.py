@@ -199,29 +199,23 @@ async def test_sessions_waiting_for_quota_open_no_connections(small_pools: Clust
         assert endpoint(small_pools).counters.servers_opened == 1
 
 
-@pytest.mark.parametrize("why", ["paused", "full"])
-async def test_session_without_connection_uses_no_quota(cluster: Cluster, shared_primary: Server, why: str) -> None:
+async def test_session_without_connection_uses_no_quota(cluster: Cluster, shared_primary: Server) -> None:
     await cluster.serve(shared_primary, 1)
-    proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
+    await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
     await set_policy(cluster, classes={"normal": {"max_concurrent_statements": 1}})
     async with await cluster.connect() as stuck, await cluster.connect(dbname="postgres") as other:
         try:
-            if why == "paused":
-                await proxy.admin_console.commands.pause("app")
-            else:
-                shared_primary.query("alter database app connection limit 0")
-                endpoint(cluster).pools.close_idle_in_database("app")
+            shared_primary.query("alter database app connection limit 0")
+            endpoint(cluster).pools.close_idle_in_database("app")
             await until(
                 lambda: not any(pool.open_count for pool in endpoint(cluster).pools if pool.key.database == "app")
             )
             held = asyncio.create_task(fetch(stuck, "select 2"))
             limit_errors = endpoint(cluster).databases.get("app").connection_limit_errors
-            await until(lambda: endpoint(cluster).held_count == 1 if why == "paused" else bool(limit_errors))
+            await until(lambda: bool(limit_errors))
             assert await fetch(other, "select 1") == 1
         finally:
             shared_primary.query("alter database app connection limit -1")
-            if why == "paused":
-                proxy.admin_console.commands.resume("app")
         assert await held == 2
 
 
@@ -230,10 +224,11 @@ async def test_held_statement_counts_once_toward_rate_limit(cluster: Cluster, sh
     proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
     await set_policy(cluster, classes={"normal": {"max_statements_per_s": 0.01, "queue_timeout_ms": 1000}})
     async with await cluster.connect() as session:
-        await proxy.admin_console.commands.pause("app")
+        proxy.set_switching(True)
+        proxy.reconnector.reconnect()
         held = asyncio.create_task(fetch(session, "select 2"))
         await until(lambda: endpoint(cluster).held_count == 1)
-        proxy.admin_console.commands.resume("app")
+        proxy.set_switching(False)
         assert await held == 2
         with pytest.raises(psycopg.OperationalError, match=r"0\.01 statements per second"):
             await session.execute("select 3")

@@ -222,10 +222,8 @@ async def test_open_transaction_ends_where_it_began_and_the_next_one_moves(move:
         assert await fetch(connection, PORT) == move.new.port
 
 
-async def test_shutdown_and_admin_state_continue_in_the_other_cluster(move: Move) -> None:
+async def test_shutdown_continues_in_the_other_cluster(move: Move) -> None:
     proxy = await move.start(shutdown_timeout_s=600)
-    proxy.databases.get("paused").is_paused = True
-    proxy.databases.get("disabled").is_disabled = True
     async with await move.cluster.connect() as connection:
         await connection.execute("begin")
         draining = asyncio.create_task(proxy.drain())
@@ -234,8 +232,6 @@ async def test_shutdown_and_admin_state_continue_in_the_other_cluster(move: Move
         await move.switch_to("next")
         await until(lambda: proxy.active is not proxy and proxy.active.is_serving())
         assert not proxy.active.is_healthy()
-        assert proxy.active.databases.is_database_paused("paused")
-        assert not proxy.active.databases.accepts_logins("disabled")
         await connection.execute("commit")
         with pytest.raises(psycopg.OperationalError):
             await connection.execute("begin")

@@ -200,7 +200,7 @@ async def test_revoked_privilege_turns_tracking_off(
                 await write(connection, method, 1)
             assert connection.info.transaction_status is psycopg.pq.TransactionStatus.IDLE
             await write(connection, method, 2)
-        tracking_cluster.proxy.admin_console.commands.reconnect(None)
+        tracking_cluster.proxy.reconnector.reconnect()
         async with await tracking_cluster.connect() as connection:
             await write(connection, method, 3)
             assert await fetch(connection, "select array_agg(n order by n) from tracked") == [0, 2, 3]

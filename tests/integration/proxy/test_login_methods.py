@@ -299,7 +299,7 @@ async def test_hanging_directory_delays_no_other_login(site: Site, logins: Login
     sessions = [await logins.connect(**BOB) for _ in range(CONCURRENT_CONNECTS_MAX + 1)]
     assert site.directory.process is not None
     site.directory.process.send_signal(signal.SIGSTOP)
-    proxy.admin_console.commands.reconnect(None)
+    proxy.reconnector.reconnect()
     statements = [asyncio.create_task(fetch(session, "select 1")) for session in sessions]
     attempts = [asyncio.create_task(logins.attempt(**BOB)) for _ in sessions]
     await until(lambda: site.count_authenticating("bob") == 2 * CONCURRENT_DIRECTORY_LOGINS_MAX)
@@ -363,7 +363,7 @@ async def test_changed_ldap_password_is_retried_rarely(site: Site, logins: Login
     proxy = await logins.start_proxy(pool_mode=pool_mode, hold_timeout_ms=4000)
     session = await logins.connect(**BOB)
     site.directory.start(bob="changed")
-    proxy.admin_console.commands.reconnect(None)
+    proxy.reconnector.reconnect()
     log = site.home / "n1.log"
     before = log.read_text().count("LDAP authentication failed")
     with pytest.raises(psycopg.OperationalError, match="LDAP authentication failed") as failure:
@@ -468,7 +468,7 @@ async def test_standby_without_the_directory_affects_no_other_server(
             await until(lambda: bool(proxy.routing.list_standbys()))
             sessions = [await logins.connect(read=read, **BOB) for read in (False, True)]
             await until(lambda: "LDAP authentication failed" in (site.home / "n2.log").read_text())
-            proxy.admin_console.commands.reconnect(None)
+            proxy.reconnector.reconnect()
             for session in sessions * 2:
                 assert await fetch(session, "select pg_is_in_recovery()") is False
 

@@ -482,18 +482,6 @@ async def test_stopped_or_excluded_standby_does_not_ban_query(pair: Pair, is_sto
         await reader.execute(QUICK)
 
 
-async def test_admin_kill_does_not_ban_query(pair: Pair) -> None:
-    cluster = pair.cluster
-    await add_to_quarantine(cluster)
-    async with await cluster.connect(read=True) as reader:
-        running = asyncio.create_task(reader.execute(CRASH_QUERY))
-        await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
-        pair.proxy.admin_console.commands.kill(reader.info.dbname)
-        with pytest.raises(psycopg.OperationalError):
-            await running
-    assert (entries(cluster)[ID]["state"], entries(cluster)[ID]["in_flight"]) == ("probation", 0)
-
-
 async def test_disconnect_mid_batch_does_not_ban_query(pair: Pair) -> None:
     """Without a Sync, the server closes the connection without any response, as it would in a crash."""
     cluster = pair.cluster

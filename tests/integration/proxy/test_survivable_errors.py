@@ -96,7 +96,7 @@ async def setup(cluster: Cluster, shared_primary: Server, pool_mode: str, monkey
     )
     await asyncio.to_thread(shared_primary.query, tables, "app")
     await cluster.serve(shared_primary, 1)
-    proxy = await cluster.start(pool_mode=pool_mode, default_pool_size=1, admin_users=(USER,))
+    proxy = await cluster.start(pool_mode=pool_mode, default_pool_size=1)
     return Setup(cluster, shared_primary, proxy.endpoints[EndpointKind.WRITE])
 
 
@@ -117,11 +117,13 @@ Cause = Callable[[Setup, str], AbstractAsyncContextManager[str]]
 
 @asynccontextmanager
 async def pause(setup: Setup, options: str) -> AsyncIterator[str]:
-    async with await setup.cluster.connect(dbname="pgbouncer") as console:
-        await console.execute("pause app")
-        with shorten_hold_timeout(setup.endpoint):
-            yield "57P03"
-        await console.execute("resume app")
+    """Hold new transactions as the switch of a major upgrade does."""
+    proxy = setup.cluster.proxy
+    assert proxy is not None
+    proxy.set_switching(True)
+    with shorten_hold_timeout(setup.endpoint):
+        yield "57P03"
+    proxy.set_switching(False)
 
 
 @asynccontextmanager

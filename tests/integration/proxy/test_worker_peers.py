@@ -27,7 +27,9 @@ async def test_workers_forward_cancel_requests_and_share_one_connection(
         with pytest.raises(psycopg.errors.QueryCanceled):
             await statement
 
-    await service.console("RECONNECT")
+    backends = f"from pg_stat_activity where usename = '{USER}' and backend_type = 'client backend'"
+    shared_primary.query(f"select pg_terminate_backend(pid, 10000) {backends}")
+    await service.wait_for_status(lambda status: not any(pool["open"] for pool in status["pools"]["write"]))
     shared_primary.query(f"alter role {USER} connection limit 1")
     try:
         assert len({await fetch(client, "select pg_backend_pid()") for client in clients * 2}) == 4

@@ -79,7 +79,8 @@ async def test_killed_worker_loses_only_its_clients_and_its_replacement_has_its_
     tables = {table: await service.console(f"show {table}") for table in TABLES}
     assert [row["cl_active"] for row in tables["pools"] if row["database"] == "app"] == [2]
     assert len({row["ptr"] for row in tables["clients"] if row["database"] == "app"}) == 2
-    await service.console("set default_pool_size = 7; disable postgres; pause template1")
+    service.configure(default_pool_size=7)
+    await service.console("reload")
     before = await read_counters(service)
     await kept.execute("begin")
 
@@ -91,9 +92,7 @@ async def test_killed_worker_loses_only_its_clients_and_its_replacement_has_its_
     after = await read_counters(service)
     assert all(after[name] >= value for name, value in before.items())
     assert [row["total_xact_count"] for row in await service.console("show stats") if row["database"] == "app"] == [2]
-    databases = {row["name"]: row for row in await service.console("show databases")}
-    assert (databases["postgres"]["disabled"], databases["postgres"]["pool_size"]) == (1, 7)
-    await service.console("resume template1")  # an error unless every worker has paused it
+    assert [row["value"] for row in await service.console("show config") if row["key"] == "default_pool_size"] == ["7"]
     status = await service.status()
     assert [worker["restarts"] for worker in status["workers"]] == [1, 1]
     assert not describe_restrictions(cast(ProxyStatus, status))
@@ -106,7 +105,7 @@ async def test_killed_worker_loses_only_its_clients_and_its_replacement_has_its_
 
 
 @pytest.mark.extended
-async def test_pause_hold_and_shutdown_wait_for_every_worker(service: ProxyService) -> None:
+async def test_hold_and_shutdown_wait_for_every_worker(service: ProxyService) -> None:
     await service.start(shutdown_timeout_s=600)
     clients = [await service.connect(number) for number in (1, 2)]
     operator = create_client(service.cluster.dcs)
@@ -117,18 +116,6 @@ async def test_pause_hold_and_shutdown_wait_for_every_worker(service: ProxyServi
             async with hold_clients(operator, "the test", drain_timeout_ms=50):
                 pass
         await client.execute("commit")
-
-    console = await service.connect(1, dbname="pgbouncer")
-    await clients[1].execute("begin")
-    pausing = asyncio.create_task(console.execute("pause"))
-    await service.wait_for_status(lambda status: status["servers"] == {"n1": 1})
-    assert not pausing.done()
-    await clients[1].execute("commit")
-    await pausing
-    held = asyncio.gather(*(fetch(client, "select 1") for client in clients))
-    await service.wait_for_status(lambda status: status["held"]["write"] == 2)
-    await service.console("resume")
-    assert await held == [1, 1]
 
     await clients[1].execute("begin")
     main = psutil.Process(service.process.pid)

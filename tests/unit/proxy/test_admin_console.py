@@ -1,6 +1,5 @@
 """The admin console's grammar, protocol and tables."""
 
-import asyncio
 import struct
 from typing import Any
 from unittest.mock import Mock
@@ -14,6 +13,7 @@ from holdfast.proxy.admin import show_commands
 from holdfast.proxy.admin.commands import ConsoleCommand, ConsoleError, parse_commands
 from holdfast.proxy.admin.proxy_view import SocketInfo, get_socket_info
 from holdfast.proxy.admin.show_columns import TABLES, data_rows, row_description
+from tests.support.proxy.simulated_endpoint import change_settings
 from tests.support.proxy.simulated_proxy import (
     DESCRIBE_PORTAL,
     EXECUTE,
@@ -41,8 +41,7 @@ class Console:
             write=self.output.extend, close=self._close, abort=lambda: self.output.extend(m.message(ord("!")))
         )
         login = StartupMessage(0, {"user": user, "database": "pgbouncer"}, ())
-        self.session = sim.proxy.admin_console.open_session(client, login, 7, b"key!")
-        sim.start(sim.proxy.admin_console.commands.run())
+        self.session = sim.proxy.admin_console.open_session(client, login)
 
     def _close(self, report: m.ErrorReport | None = None) -> None:
         self.output.extend((b"" if report is None else report.encode()) + m.TERMINATE_MESSAGE)
@@ -82,35 +81,41 @@ def bind_formats(*formats: int) -> bytes:
 def test_commands_are_parsed_as_in_pgbouncer() -> None:
     valid = {
         b"Show /* comment */ POOLS ": ("show", "pools"),
-        b"pause": ("pause",),
-        b"pause Shop": ("pause", "Shop"),
-        b'kill "a ""b"': ("kill", 'a "b'),
-        b"enable 'a b'": ("enable", "a b"),
+        b'show "Pools"': ("show", "pools"),
+        b"show 'pools'": ("show", "pools"),
         b"reload": ("reload",),
         b"start transaction": ("begin",),
-        b"set a.b=1": ("set", "a.b", "1"),
-        b"set a TO 'it''s'": ("set", "a", "it's"),
-        b"set a = ''": ("set", "a", ""),
-        b"set a = 'b'c": ("set", "a", "'b'c"),
-        b"set a = c'b'": ("set", "a", "c'b'"),
+        b"set DateStyle=iso": ("set",),
+        b"set application_name TO 'it''s'": ("set",),
     }
     for sql, command in valid.items():
         assert parse_commands(sql) == [ConsoleCommand(*command)]
-    syntax_errors = (
-        b"(",
-        b"show",
-        b"kill",
-        b"kill a b",
-        b"reload now",
-        b"set a",
-        b"select 1",
-        b"reset a = 1",
-        b"use a = 1",
-    )
-    for sql, sqlstate in {b"suspend": "0A000", b"kill \xff": "22021", **dict.fromkeys(syntax_errors, "42601")}.items():
+    syntax_errors = (b"(", b"show", b"show a b", b"reload now", b"select 1", b"reset a = 1", b"use a")
+    for sql, sqlstate in {b"suspend": "0A000", b"show \xff": "22021", **dict.fromkeys(syntax_errors, "42601")}.items():
         with pytest.raises(ConsoleError) as error:
             parse_commands(sql)
         assert error.value.report.sqlstate == sqlstate, sql
+
+
+@pytest.mark.parametrize(
+    ("sql", "replacement"),
+    [
+        (b"PAUSE", "holdfast switchover"),
+        (b"resume app", "holdfast switchover"),
+        (b"kill app", "pg_terminate_backend"),
+        (b"disable app", "ALLOW_CONNECTIONS"),
+        (b"enable app", "ALLOW_CONNECTIONS"),
+        (b"reconnect", "pg_terminate_backend"),
+        (b"wait_close", "pg_terminate_backend"),
+        (b"set default_pool_size = 5", "RELOAD"),
+        (b"set timezone_x = 5", "RELOAD"),
+    ],
+)
+def test_unsupported_command_names_its_replacement(sql: bytes, replacement: str) -> None:
+    with pytest.raises(ConsoleError) as error:
+        parse_commands(sql)
+    assert error.value.report.sqlstate == "0A000"
+    assert replacement in (error.value.report.hint or "")
 
 
 def test_console_follows_the_protocol_of_postgresql(sim: SimulatedProxy) -> None:
@@ -118,14 +123,9 @@ def test_console_follows_the_protocol_of_postgresql(sim: SimulatedProxy) -> None
     for request, expected in (
         ("", "I I"),
         ("show version; show help; show nothing; show version", "T D C N C 42601 I"),
-        ("begin; set timezone = 'UTC'; pause", "C C 25001 T"),
-        ("rollback; set nothing = 1", "C 42704 I"),
-        ("set listen_port = 1", "55P02 I"),
-        ("set default_pool_size = 0", "22023 I"),
-        ("set default_pool_size = x", "22023 I"),
-        ("set default_pool_size = 5", "C I"),
-        ("disable pgbouncer", "55000 I"),
-        ("enable a; disable a; disable a; resume a", "C N C C 55000 I"),
+        ("begin; set timezone = 'UTC'; reload", "C C 25001 T"),
+        ("rollback", "C I"),
+        ("show version; pause", "0A000 I"),
         ("reload", "F0000 I"),
         (extended("show version") + DESCRIBE_PORTAL + FLUSH + SYNC, "1 2 D C T I"),
         (extended("") + DESCRIBE_PORTAL + SYNC, "1 2 I n I"),
@@ -151,36 +151,22 @@ def test_result_formats_must_match_the_columns(sim: SimulatedProxy) -> None:
 
 def test_only_administrators_change_anything(sim: SimulatedProxy) -> None:
     console = Console(sim, "stats")
-    assert [console.ask(sql) for sql in ("pause", "show fds", "show dns_hosts")] == ["42501 I", "42501 I", "T C I"]
+    assert [console.ask(sql) for sql in ("reload", "show fds", "show dns_hosts")] == ["42501 I", "42501 I", "T C I"]
     with pytest.raises(ConsoleError):
         Console(sim, "app")
 
 
-@pytest.mark.parametrize("is_cancelled", [True, False])
-def test_pause_is_reverted_by_a_cancel_request_but_not_by_a_disconnection(
-    sim: SimulatedProxy, is_cancelled: bool
-) -> None:
-    sim.connect().ask("begin")
-    console = Console(sim)
-    assert console.ask("pause") == ""
-    sim.proxy.admin_console.cancel(7, b"else")
-    assert console.ask() == ""
-    if is_cancelled:
-        sim.proxy.admin_console.cancel(7, b"key!")
-    else:
-        console.session.on_client_lost()
-    assert (console.ask(), sim.proxy.databases.is_paused) == (("57014 I", False) if is_cancelled else ("!", True))
-
-
-def test_reconnect_replaces_only_its_database_after_the_transactions(sim: SimulatedProxy) -> None:
+def test_reconnect_replaces_only_the_matching_connections_after_the_transactions(sim: SimulatedProxy) -> None:
     client = sim.connect()
     client.ask("begin")
     sim.connect(database=POOLED).ask("select 1")
-    console = Console(sim)
-    assert console.ask("reconnect app; wait_close pooled; wait_close") == "C C"
+    sim.start(sim.proxy.reconnector.run())
+    sim.proxy.reconnector.reconnect(lambda server: server.database == "app")
+    sim.advance(0.2)
     assert show(sim, "servers", "database", "close_needed") == [("app", 1), (POOLED, 0)]
     client.ask("commit")
-    assert (console.ask(), show(sim, "servers", "database")) == ("C I", [(POOLED,)])
+    sim.advance(0.2)
+    assert show(sim, "servers", "database") == [(POOLED,)]
 
 
 def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
@@ -190,12 +176,11 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
     sim.proxy.clients.add(Mock(session=None))
     pooled.ask("select 1")
     busy.ask("begin")
-    pause = asyncio.create_task(sim.proxy.admin_console.commands.pause("app"))
+    sim.proxy.set_switching(True)
+    waiting.session.move.release_idle_server()
     sim.advance(0)
     waiting.send("select 1")
     sim.advance(3.2500005)
-    sim.proxy.databases.get(POOLED).is_disabled = True
-    assert not pause.done()
 
     assert show(sim, "pools") == [
         ("app", "app", 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 3, 250_000, "session"),
@@ -204,7 +189,7 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
     ]
     assert show(sim, "databases") == [
         ("app", "127.0.0.1", 1, "app", None, 20, 0, 0, None, 0, 1, 1, 0),
-        (POOLED, "127.0.0.1", 1, POOLED, None, 20, 0, 0, "transaction", 0, 1, 0, 1),
+        (POOLED, "127.0.0.1", 1, POOLED, None, 20, 0, 0, "transaction", 0, 1, 1, 0),
         ("pgbouncer", None, 1, "pgbouncer", "pgbouncer", 2, 0, 0, "statement", 0, 0, 0, 0),
     ]
     assert [count for (count,) in show(sim, "lists", "items")] == [3, 0, 3, 0, 3, 1, 1, 1, 0, 0, 0, 0]
@@ -225,12 +210,14 @@ def test_tables_describe_the_connections(sim: SimulatedProxy) -> None:
         ("server", 0, 0),
     ]
 
+    sim.proxy.set_switching(False)
+    sim.advance(0.2)
     busy.backend.connection.pending_cancels = 2
     pooled.ask("begin")
     next(iter(sim.endpoint.pools)).open_count += 1
     counts = "cl_active_cancel_req", "sv_active", "sv_being_canceled", "sv_login"
-    assert show(sim, "pools", *counts)[:2] == [(2, 0, 1, 0), (0, 1, 0, 1)]
-    assert show(sim, "servers", "state") == [("being_canceled",), ("active",)]
+    assert show(sim, "pools", *counts)[:2] == [(2, 1, 1, 0), (0, 1, 0, 1)]
+    assert show(sim, "servers", "state") == [("being_canceled",), ("active",), ("active",)]
 
 
 def test_averages_cover_the_last_complete_minute(sim: SimulatedProxy) -> None:
@@ -280,5 +267,5 @@ def test_tables_describe_the_process(sim: SimulatedProxy) -> None:
     assert show(sim, "fds") == [(9, "pooler", None, None, "::1", 6432, 0, 0, *[None] * 7)]
     ((_, size, used, free, total),) = show(sim, "mem")
     assert (free, total) == (0, size * used)
-    assert Console(sim).ask("set default_pool_size = 5") == "C I"
+    change_settings(sim, default_pool_size=5)
     assert {("default_pool_size", "5", "20", "yes"), ("min_pool_size", "0", "0", "no")} <= set(show(sim, "config"))

@@ -142,7 +142,7 @@ def test_failed_login_frees_its_slot_and_a_released_connection_ends_the_retries(
     [
         ("", False, "no primary"),
         ("", True, "all 1 server"),
-        ("paused", True, "paused"),
+        ("paused", True, "another cluster"),
         ("limit", False, "too many"),
         ("limit", True, "too many"),
         ("limit exhausted", True, "all 1 server"),
@@ -163,7 +163,7 @@ def test_timeout_names_what_the_statement_has_waited_for(
     endpoint = sim.endpoint
     pool = endpoint.pools.get(APP_KEY)
     credentials = endpoint.users.share_credentials(APP, ServerCredentials())
-    endpoint.databases.get("app").is_paused = "paused" in state
+    endpoint.databases.is_switching = "paused" in state
     endpoint.route_cache.is_failing = "failing" in state
     sim.set_lease_valid("expired" not in state)
     if "refused" in state:
@@ -235,7 +235,7 @@ def test_change_drops_or_holds_only_the_connections_that_it_concerns(
     ports = dict(zip("PSps", (sim.endpoint, sim.endpoint, read_port, read_port), strict=True))
     servers = {name: open_server(sim, "n1" if name in "Pp" else "n2") for name in ports}
     servers["s"].parameters["default_transaction_read_only"] = "on"
-    sim.endpoint.databases.is_paused = change == "paused"
+    sim.endpoint.databases.is_switching = change == "paused"
     sim.change_state(switchover_target="n2" if change == "switchover" else None)
     sim.set_lease_valid(change != "expired")
     sim.change_policy(nodes={"n2": {"readable": change != "unreadable"}})

@@ -188,8 +188,7 @@ def test_invalid_password_never_reaches_the_directory(sim: SimulatedProxy, verif
 
 def test_authenticated_client_is_refused_by_databases_and_limits(sim: SimulatedProxy) -> None:
     set_rule(sim, "ldap", closed_databases={"closed"}, denied_databases={"denied"})
-    sim.proxy.databases.get("disabled").is_disabled = True
-    for database, sqlstate in (("closed", "55000"), ("denied", "42501"), ("disabled", "57P03"), ("pgbouncer", "28000")):
+    for database, sqlstate in (("closed", "55000"), ("denied", "42501"), ("pgbouncer", "28000")):
         assert Connection(sim).send(startup(database=database), PASSWORD) == f"password {sqlstate} closed"
     configure(sim, max_client_conn=1, admin_users=("app",))
     slow = Connection(sim)

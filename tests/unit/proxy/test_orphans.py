@@ -20,8 +20,6 @@ NOTICE = m.error("01000", "notice").encode(m.NOTICE)
         (NOTICE, False, [True]),
         (NOTICE + m.ready_for_query(m.IDLE), True, [True]),
         (b"N" + bytes(4), True, [True]),
-        ("kill app", True, [False]),
-        ("kill other", True, []),
         ("close", True, [False]),
         ("reroute replaced", True, ["lost", False]),
         ("reroute", True, []),
@@ -38,8 +36,6 @@ def test_orphan_ends_with_its_response_or_its_connection(
     orphans.deliver(open_server(sim), m.ready_for_query(m.IDLE))
     if isinstance(event, bytes):
         orphans.deliver(server, event)
-    elif event.startswith("kill"):
-        orphans.kill(event.removeprefix("kill "))
     elif event.startswith("reroute"):
         orphans.reroute(lambda server: event.partition(" ")[2] or None)
     else:

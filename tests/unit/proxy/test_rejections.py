@@ -7,15 +7,15 @@ import pytest
 
 from holdfast.core.pgwire.messages import ErrorReport
 from holdfast.proxy.errors import (
+    build_cluster_switch_error,
     build_connection_limit_error,
-    build_database_paused_error,
     build_hold_limit_error,
     build_no_server_error,
     build_pool_exhausted_error,
 )
 
 REFUSALS = (
-    partial(build_database_paused_error, "app"),
+    build_cluster_switch_error,
     partial(build_no_server_error, "primary"),
     partial(build_pool_exhausted_error, 20),
 )

@@ -147,7 +147,7 @@ def move(sim: SimulatedProxy, client: SimulatedClient, *, is_planned: bool = Tru
     backend = client.backend
     sim.advance(0.01)
     if is_planned:
-        sim.proxy.admin_console.commands.reconnect_matching(lambda server: True)
+        sim.proxy.reconnector.reconnect()
     else:
         backend.abort()
     sim.advance(0.01)

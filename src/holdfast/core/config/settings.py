@@ -528,7 +528,7 @@ class ListenerSettings(ListeningSection):
     """Proxy configuration file of the target cluster of a major upgrade, to which this proxy moves its clients at the
     cutover. The setting and the file are read when an upgrade needs them, without a reload."""
     admin_users: tuple[str, ...] = ()
-    """Users with full access to the admin console (database `pgbouncer`)."""
+    """Users who can run SHOW and RELOAD in the admin console (database `pgbouncer`)."""
     stats_users: tuple[str, ...] = ()
     """Users with read-only access to the admin console."""
     slow_query_ms: int = Field(1000, ge=0)

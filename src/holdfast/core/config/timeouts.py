@@ -457,8 +457,6 @@ class ProxyTimeouts:
     """Period over which those connections are closed, because hundreds of exits at once would stall the server."""
     release_interval_ms: ClassVar[int] = 10
     drain_poll_interval_ms: ClassVar[int] = 10
-    pause_poll_interval_ms: ClassVar[int] = 50
-    """Interval at which PAUSE checks for running transactions."""
     retry_hint_ms: ClassVar[int] = 1000
     """Retry delay suggested to a rejected client, with a jitter of 50 %."""
     lsn_poll_interval_ms: ClassVar[int] = 250

@@ -217,7 +217,7 @@ def _build_incident(
 
 
 def _find_longest_hold_ms(history: FailoverHistory, incident_events: Sequence[Event]) -> int:
-    """Return the longest hold of a statement during the failover. Later holds, as for a PAUSE, are ignored."""
+    """Return the longest hold of a statement during the failover. Later holds are ignored."""
     serving_at_ms = history.began_at_ms + (history.serving_ms or 0)
     holds = [(e.time_ms, e.detail.get("longest_ms")) for e in incident_events if e.kind == "clients.held"]
     return max(

@@ -15,30 +15,36 @@ HELP: Final = """
 	SHOW FDS|SOCKETS|ACTIVE_SOCKETS|LISTS|MEM
 	SHOW DNS_HOSTS|DNS_ZONES
 	SHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
-	SET key = arg
-	RELOAD
-	PAUSE [<db>]
-	RESUME [<db>]
-	DISABLE <db>
-	ENABLE <db>
-	RECONNECT [<db>]
-	KILL <db>
-	WAIT_CLOSE [<db>]"""
+	RELOAD"""
 
-_DATABASE_OPTIONAL: Final = frozenset(("pause", "resume", "reconnect", "wait_close"))
-"""Commands that apply to all databases if none is named."""
-_DATABASE_REQUIRED: Final = frozenset(("disable", "enable", "kill"))
-
+_NO_PAUSE: Final = "`holdfast switchover` and `holdfast restart --rolling` hold new transactions by themselves."
+_ALLOW_CONNECTIONS: Final = "Run ALTER DATABASE ... ALLOW_CONNECTIONS on the primary."
+_NO_RECONNECT: Final = (
+    "The proxy replaces server connections by itself when the primary or its TLS settings change. "
+    "Use pg_terminate_backend() to close others."
+)
 _UNSUPPORTED_HINTS: Final = {
-    "suspend": "Use PAUSE to hold new statements, or SIGTERM to stop the proxy between transactions.",
+    "pause": _NO_PAUSE,
+    "resume": _NO_PAUSE,
+    "suspend": _NO_PAUSE,
+    "kill": "Use pg_terminate_backend() on the server.",
+    "disable": _ALLOW_CONNECTIONS,
+    "enable": _ALLOW_CONNECTIONS,
+    "reconnect": _NO_RECONNECT,
+    "wait_close": _NO_RECONNECT,
+    "set": "Edit the proxy's configuration file, and run RELOAD.",
     "shutdown": "Stop `holdfast run proxy` with SIGTERM or through its service manager.",
 }
+"""PgBouncer's other commands, each with its replacement."""
 
 _COMMAND = re.compile(r"\s*(?P<verb>\w+)(?P<rest>.*?)\s*\Z", re.DOTALL)
 _NAME = re.compile(r"""\s+(?:"(?P<quoted>(?:[^"]|"")+)"|'(?P<text>[^']+)'|(?P<bare>[^\s"';]+))\Z""", re.DOTALL)
-_SETTING = re.compile(
-    r"\s+(?P<key>[\w.]+)(?:\s*=\s*|\s+to\s+)(?P<value>'(?:[^']|'')*'|.*)\Z", re.DOTALL | re.IGNORECASE
+_SESSION_SETTING = re.compile(
+    r"\s+(application_name|bytea_output|client_(encoding|min_messages)|datestyle|extra_float_digits|intervalstyle"
+    r"|search_path|standard_conforming_strings|statement_timeout|timezone)(\s*=|\s+to\s)",
+    re.IGNORECASE,
 )
+"""Parameters that drivers set in every session. The console accepts and ignores them."""
 
 
 class ConsoleError(Exception):
@@ -54,14 +60,8 @@ class ConsoleCommand:
     """A parsed command. ``verb`` is in lower case."""
 
     verb: str
-    name: str | None = None
-    """The SHOW table in lower case, or the database or setting as written. None stands for all databases."""
-    value: str = ""
-
-    @property
-    def tag(self) -> str:
-        """The CommandComplete tag."""
-        return f"SET {self.name}={self.value}" if self.verb == "set" else self.verb.upper()
+    table: str = ""
+    """The argument of SHOW, in lower case."""
 
 
 def parse_commands(sql: bytes) -> list[ConsoleCommand]:
@@ -81,28 +81,15 @@ def _parse_command(statement: Statement) -> ConsoleCommand:
     if match is None:
         raise _build_syntax_error(text)
     verb = match["verb"].lower()
+    rest = match["rest"]
+    if (verb == "reload" and not rest) or (verb == "set" and _SESSION_SETTING.match(rest)):
+        return ConsoleCommand(verb)
     if verb in _UNSUPPORTED_HINTS:
         raise ConsoleError("0A000", f"{verb.upper()} is not supported", _UNSUPPORTED_HINTS[verb])
-    rest = match["rest"]
-    if verb == "set" and (setting := _SETTING.match(rest)) is not None:
-        value = setting["value"]
-        is_quoted = len(value) > 1 and value.startswith("'") and value.endswith("'")
-        return ConsoleCommand(verb, setting["key"], value[1:-1].replace("''", "'") if is_quoted else value)
-    if verb == "reload" and not rest:
-        return ConsoleCommand(verb)
-    if verb in _DATABASE_OPTIONAL and not rest:
-        return ConsoleCommand(verb)
-    name_match = _NAME.match(rest)
-    if name_match is not None and (verb == "show" or verb in _DATABASE_OPTIONAL or verb in _DATABASE_REQUIRED):
-        name = (
-            name_match["quoted"].replace('""', '"')
-            if name_match["quoted"]
-            else name_match["text"] or name_match["bare"]
-        )
-        return ConsoleCommand(verb, name.lower() if verb == "show" else name)
-    if verb in _DATABASE_REQUIRED and not rest:
-        raise ConsoleError("42601", "a database is required", f"{verb.upper()} <db>")
-    raise _build_syntax_error(text)
+    name = _NAME.match(rest)
+    if verb != "show" or name is None:
+        raise _build_syntax_error(text)
+    return ConsoleCommand(verb, (name["quoted"] or name["text"] or name["bare"]).lower())
 
 
 def _build_syntax_error(text: str) -> ConsoleError:

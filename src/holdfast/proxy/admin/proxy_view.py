@@ -17,7 +17,6 @@ from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.reads.standbys import ReadReplicaSet
-from holdfast.proxy.replication.session import ReplicationSessions
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.session import Session
@@ -74,9 +73,6 @@ class ProxyView:
     listeners: Collection[SocketListener]
     clients: Collection[ConsoleClient]
     sessions: Mapping[tuple[int, bytes], Session]
-    replication: ReplicationSessions
-    notify_availability_changed: Callable[[], None]
-    """Callback that makes sessions and pools re-evaluate their server connections."""
     configure: Callable[[ProxySettings], list[str]]
     """Callback that applies settings and returns the names of those that need a restart.
 

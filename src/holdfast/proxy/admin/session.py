@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import hmac
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
-from weakref import WeakValueDictionary
 
 import structlog
 
@@ -19,9 +16,8 @@ from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admin.averages import StatsAverager
 from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, parse_commands
-from holdfast.proxy.admin.control_commands import AdminCommands
 from holdfast.proxy.admin.proxy_view import ConsoleClient, ProxyView
-from holdfast.proxy.admin.settings import apply_setting, is_session_setting, reload
+from holdfast.proxy.admin.settings import reload
 from holdfast.proxy.admin.show_columns import TABLES, ConsoleColumn, ConsoleRow, data_rows, row_description
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
 from holdfast.proxy.net.channel import Channel
@@ -51,30 +47,17 @@ class AdminConsole:
     def __init__(self, view: ProxyView, supervisor: Channel | None = None) -> None:
         self._supervisor = supervisor
         self.proxy = view
-        self.commands = AdminCommands(view)
         self.averages = StatsAverager(view.databases)
         self.show_commands = ShowCommands(view, self.averages)
-        self._sessions: WeakValueDictionary[int, ConsoleSession] = WeakValueDictionary()
 
-    def open_session(
-        self, client: ConsoleClient, login: StartupMessage, process_id: int, secret: bytes
-    ) -> ConsoleSession:
+    def open_session(self, client: ConsoleClient, login: StartupMessage) -> ConsoleSession:
         """Open a session for an authenticated user. Raises `ConsoleError` if the user has no console access."""
         proxy = self.proxy.settings().proxy
         is_admin = login.user in proxy.admin_users
         if not is_admin and login.user not in proxy.stats_users:
             hint = "Add the user to proxy.admin_users or proxy.stats_users."
             raise ConsoleError("28000", f'user "{login.user}" is not allowed to use the admin console', hint)
-        session = self._sessions[process_id] = ConsoleSession(client, login, self, secret, is_admin=is_admin)
-        return session
-
-    def has_cancel_key(self, process_id: int, secret: bytes) -> bool:
-        session = self._sessions.get(process_id)
-        return session is not None and hmac.compare_digest(session.secret, secret)
-
-    def cancel(self, process_id: int, secret: bytes) -> None:
-        if self.has_cancel_key(process_id, secret):
-            self._sessions[process_id].cancel()
+        return ConsoleSession(client, login, self, is_admin=is_admin)
 
     async def show(self, table: str) -> tuple[list[ConsoleRow], list[str]]:
         """Return the rows of a table for all workers, and notices."""
@@ -83,62 +66,35 @@ class AdminConsole:
         rows, notices = await self._supervisor.call("show", table)
         return rows, notices
 
-    async def execute(self, command: ConsoleCommand) -> list[str]:
-        """Run a control command in all workers, and return its notices. Raises `ConsoleError`."""
+    async def reload(self) -> list[str] | m.ErrorReport:
+        """Reload the files in all workers, and return the notices or the error."""
         if self._supervisor is None:
-            return await self.execute_locally(command)
-        result: list[str] | m.ErrorReport = await self._supervisor.call("execute", command)
-        if isinstance(result, m.ErrorReport):
-            raise ConsoleError(result.sqlstate, result.text, result.hint)
+            return self.reload_locally()
+        result: list[str] | m.ErrorReport = await self._supervisor.call("reload")
         return result
 
-    async def execute_locally(self, command: ConsoleCommand) -> list[str]:
-        """Run a control command in this process. It makes its changes before it waits for anything."""
-        name = command.name
-        match command.verb:
-            case "pause":
-                return await self.commands.pause(name)
-            case "resume":
-                self.commands.resume(name)
-            case "reconnect":
-                self.commands.reconnect(name)
-            case "wait_close":
-                await self.commands.wait_close(name)
-            case "kill":
-                return self.commands.kill(name or "")
-            case "disable" | "enable":
-                return self.commands.disable(name or "", is_disabled=command.verb == "disable")
-            case "set":
-                self._configure(lambda view: view.configure(apply_setting(view.settings(), name or "", command.value)))
-            case "reload":
-                return self._configure(reload)
-        return []
-
-    def _configure(self, change: Callable[[ProxyView], list[str]]) -> list[str]:
+    def reload_locally(self) -> list[str] | m.ErrorReport:
+        """Reload the files in this process, and return the notices or the error."""
         try:
-            pending_restart = change(self.proxy)
+            pending_restart = reload(self.proxy)
         except ConfigurationError as error:
-            raise ConsoleError("F0000", str(error), "Nothing was changed.") from error
+            return m.error("F0000", str(error), hint="Nothing was changed.")
         return [f"these settings require a proxy restart: {', '.join(pending_restart)}"] if pending_restart else []
 
 
 class ConsoleSession:
-    """One console session. A task processes its messages in order, because commands such as PAUSE can block."""
+    """One console session. A task processes its messages in order, because a command can wait for the workers."""
 
     waiting_since_s = None
 
-    def __init__(
-        self, client: ConsoleClient, login: StartupMessage, console: AdminConsole, secret: bytes, *, is_admin: bool
-    ) -> None:
+    def __init__(self, client: ConsoleClient, login: StartupMessage, console: AdminConsole, *, is_admin: bool) -> None:
         self.login = login
-        self.secret = secret
         self._client = client
         self._console = console
         self._is_admin = is_admin
         self._decoder = FrameDecoder(size_max=COMMAND_BYTES_MAX)
         self._messages: deque[tuple[int, bytes]] = deque()
         self._message_task: asyncio.Task[None] | None = None
-        self._command_task: asyncio.Task[bytes] | None = None
         self._status = m.IDLE
         self._is_skipping = False  # an error was sent: everything up to Sync is ignored
         self._prepared: dict[bytes, bytes] = {}
@@ -165,15 +121,6 @@ class ConsoleSession:
     def terminate(self, report: m.ErrorReport | None) -> None:
         self.on_client_lost()
         self._client.close(report)
-
-    def cancel(self) -> None:
-        """Cancel a blocked command. As in PgBouncer, a cancelled PAUSE is reverted."""
-        if self._command_task is not None:
-            self._command_task.cancel()
-
-    @property
-    def _is_client_gone(self) -> bool:
-        return self._message_task is None or self._message_task.cancelling() > 0
 
     async def _process_messages(self) -> None:
         try:
@@ -268,27 +215,23 @@ class ConsoleSession:
     async def _run_command(self, command: ConsoleCommand, formats: tuple[int, ...]) -> bytes:
         """Run a command and return its rows and CommandComplete. Raises `ConsoleError`."""
         if command.verb == "show":
-            return await self._show(command.name or "", formats) + _build_command_complete("SHOW")
-        if command.verb in _TRANSACTIONS:
-            self._status = _TRANSACTIONS[command.verb]
-            return _build_command_complete(command.tag)
-        if command.verb == "set" and is_session_setting(command.name or ""):
-            return _build_command_complete("SET")
+            return await self._show(command.table, formats) + _build_command_complete("SHOW")
+        if command.verb == "reload":
+            return await self._reload() + _build_command_complete("RELOAD")
+        self._status = _TRANSACTIONS.get(command.verb, self._status)
+        return _build_command_complete(command.verb.upper())
+
+    async def _reload(self) -> bytes:
         if not self._is_admin:
             raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         if self._status != m.IDLE:
             hint = "Use autocommit mode; console commands cannot be rolled back."
-            raise ConsoleError("25001", f"{command.verb.upper()} cannot run inside a transaction block", hint)
-        log.info("console.command", user=self.login.user, command=command.tag, database=command.name)
-        self._command_task = asyncio.get_running_loop().create_task(self._run_admin_command(command))
-        try:
-            return await self._command_task
-        except asyncio.CancelledError:
-            if self._is_client_gone:
-                raise
-            raise ConsoleError("57014", "canceling statement due to user request") from None
-        finally:
-            self._command_task = None
+            raise ConsoleError("25001", "RELOAD cannot run inside a transaction block", hint)
+        log.info("console.command", user=self.login.user, command="RELOAD")
+        result = await self._console.reload()
+        if isinstance(result, m.ErrorReport):
+            raise ConsoleError(result.sqlstate, result.text, result.hint)
+        return _encode_notices(result)
 
     async def _show(self, table: str, formats: tuple[int, ...]) -> bytes:
         if table == "help":
@@ -299,16 +242,6 @@ class ConsoleSession:
             raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         rows, notices = await self._console.show(table)
         return _encode_notices(notices) + data_rows(TABLES[table], rows, formats)
-
-    async def _run_admin_command(self, command: ConsoleCommand) -> bytes:
-        try:
-            notices = await self._console.execute(command)
-        except asyncio.CancelledError:
-            if command.verb == "pause" and not self._is_client_gone:
-                with contextlib.suppress(ConsoleError):  # another session has already resumed it
-                    await self._console.execute(ConsoleCommand("resume", command.name))
-            raise
-        return _encode_notices(notices) + _build_command_complete(command.tag)
 
 
 _EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[None]]]] = {
@@ -321,7 +254,7 @@ _EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[
 
 
 def _get_columns(command: ConsoleCommand) -> tuple[ConsoleColumn, ...] | None:
-    return TABLES.get(command.name or "") if command.verb == "show" else None
+    return TABLES.get(command.table) if command.verb == "show" else None
 
 
 def _encode_notices(texts: list[str]) -> bytes:

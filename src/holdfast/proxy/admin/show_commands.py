@@ -165,7 +165,7 @@ class ShowCommands:
 
     def _count_connecting(self, database: str, user: str) -> int:
         """Return the number of pooled connections that are being opened."""
-        if self._proxy.databases.is_database_paused(database):
+        if self._proxy.databases.is_switching:
             return 0
         pools = [p for e in self._proxy.endpoints for p in e.pools if (p.key.database, p.key.user) == (database, user)]
         used = sum(session.pool in pools and session.server is not None for session in self._proxy.sessions.values())
@@ -189,7 +189,7 @@ class ShowCommands:
             )
 
     def show_databases(self) -> Iterator[ConsoleRow]:
-        """Yield the databases that have been used, paused or disabled. Clients may also connect to others."""
+        """Yield the databases that have been used. Clients may also connect to others."""
         view = self._proxy
         settings = self._proxy.settings().proxy
         connections = Counter(usage.server.database for usage in view.servers())
@@ -197,7 +197,6 @@ class ShowCommands:
         host, port = (None, 0) if primary is None else (primary.host, primary.port)
         for database in view.databases:
             pool_mode = settings.pool_mode_overrides.get(f"@{database.name}")
-            is_paused = view.databases.is_database_paused(database.name)
             yield (
                 database.name,
                 host,
@@ -210,8 +209,8 @@ class ShowCommands:
                 pool_mode,
                 0,
                 connections[database.name],
-                int(is_paused),
-                int(database.is_disabled),
+                int(view.databases.is_switching),
+                0,
             )
         name = CONSOLE_DATABASE
         yield (name, None, settings.write_port, name, name, 2, 0, 0, "statement", 0, 0, 0, 0)

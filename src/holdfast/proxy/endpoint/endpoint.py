@@ -40,9 +40,9 @@ from holdfast.proxy.endpoint.preconnect import Preconnect, Preparation, drop_unu
 from holdfast.proxy.endpoint.replay_tracker import ReplayTracker
 from holdfast.proxy.endpoint.role_versions import RoleVersions
 from holdfast.proxy.errors import (
+    build_cluster_switch_error,
     build_connection_limit_error,
     build_credentials_refused_error,
-    build_database_paused_error,
     build_lease_expired_error,
     build_no_server_error,
     build_pool_exhausted_error,
@@ -250,11 +250,11 @@ class Endpoint:
         return has_left_recovery or self.routing.is_primary_or_candidate(target.node)
 
     def must_hold(self, server: ServerConnection) -> bool:
-        """Return whether new statements must wait because of a switchover, an expired read lease or PAUSE."""
+        """Return whether new statements must wait because of a switchover, an expired read lease or a move."""
         is_switchover = self.routing.is_upgrade_pending() or (
             self.kind is EndpointKind.WRITE and self.routing.is_switchover_pending() and server.target.is_primary
         )
-        return is_switchover or self.must_withhold(server) or self.databases.is_database_paused(server.database)
+        return is_switchover or self.must_withhold(server) or self.databases.is_switching
 
     def must_withhold(self, server: ServerConnection) -> bool:
         """Return whether the server's responses must be withheld because a newer primary may exist."""
@@ -476,8 +476,8 @@ class Endpoint:
         if pool is not None:
             database = pool.key.database
             user = pool.key.user
-        if self.databases.is_database_paused(database):
-            return build_database_paused_error(database, hold_timeout_ms)
+        if self.databases.is_switching:
+            return build_cluster_switch_error(hold_timeout_ms)
         pauses = self.users.get_credentials({"user": user, "database": database}).pauses
         nodes = [target.node for target in self.list_targets()] if pauses and self.can_serve() else []
         if nodes and all(node in pauses for node in nodes):
@@ -746,7 +746,7 @@ class Endpoint:
                     return None
                 with self._login_timeouts.attempt(target, parameters) as timeout_ms:
                     server = await preconnect.take(target) or await self._log_in(target, parameters, timeout_ms)
-                    if not server.is_walsender:  # it never becomes idle, so WAIT_CLOSE would not return
+                    if not server.is_walsender:  # it never becomes idle, so `Reconnector` could not close it
                         self.databases.connections.add(server)
                         server.catalog = self.databases.get_catalog(server.database, self.kind)
                     await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)

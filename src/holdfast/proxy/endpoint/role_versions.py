@@ -109,7 +109,7 @@ class RoleVersions:
     async def _read(self, login: StartupMessage, entry: _Login) -> RoleVersion:
         endpoint = self._endpoint
         version = entry.version
-        if endpoint.databases.is_database_paused(login.database):
+        if endpoint.databases.is_switching:
             return version
         traffic_class = endpoint.admission.create_permit(login).traffic_class
         pool = endpoint.pools.get(make_pool_key(login, version), traffic_class)

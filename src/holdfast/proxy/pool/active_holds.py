@@ -1,6 +1,6 @@
 """The holds that commands have requested through the DCS, as the sessions see them.
 
-Unlike PAUSE, such a hold keeps the server connections. Unlike the wait for a primary, it never fails a statement and
+Such a hold keeps the server connections. Unlike the wait for a primary, it never fails a statement and
 does not count as an outage.
 """
 

@@ -1,7 +1,4 @@
-"""Statistics of each database, and its state as set by PAUSE and DISABLE in the admin console.
-
-A pause is independent of the hold during a failover or switchover: ending one does not end the other.
-"""
+"""The statistics and catalogs of each database, and the holds that apply to new transactions."""
 
 from __future__ import annotations
 
@@ -28,8 +25,6 @@ class DatabaseState:
     __slots__ = (
         "catalogs",
         "connection_limit_errors",
-        "is_disabled",
-        "is_paused",
         "is_used",
         "name",
         "routed_count",
@@ -45,22 +40,12 @@ class DatabaseState:
         self.connection_limit_errors: dict[str, str] = {}
         """By user: the message with which a server refused the last connection for a limit on their number."""
         self.is_used = False
-        self.is_paused = False
-        """New transactions are held."""
-        self.is_disabled = False
-        """New logins are rejected."""
-
-    @property
-    def is_known(self) -> bool:
-        return self.is_used or self.is_paused or self.is_disabled
 
 
 class DatabaseRegistry:
-    """The `DatabaseState` of each requested database. Iteration skips those never used, paused or disabled."""
+    """The `DatabaseState` of each requested database. Iteration skips those never used."""
 
     def __init__(self) -> None:
-        self.is_paused = False
-        """True if all databases are paused."""
         self.is_switching = False
         """True while a move to another cluster holds new transactions. It does not hold replication connections."""
         self.connections: WeakSet[ServerConnection] = WeakSet()
@@ -72,7 +57,7 @@ class DatabaseRegistry:
         self._resumed = asyncio.Event()
 
     def __iter__(self) -> Iterator[DatabaseState]:
-        return iter([database for database in self._by_name.values() if database.is_known])
+        return iter([database for database in self._by_name.values() if database.is_used])
 
     def get(self, name: str) -> DatabaseState:
         database = self._by_name.get(name)
@@ -83,7 +68,7 @@ class DatabaseRegistry:
         return database
 
     def is_known(self, name: str) -> bool:
-        return name in self._by_name and self._by_name[name].is_known
+        return name in self._by_name and self._by_name[name].is_used
 
     def get_catalog(self, name: str, source: str, *, is_for_routing: bool = False) -> CatalogCache:
         """Return a database's catalog as seen from ``source``, a port or a standby: standbys may lag."""
@@ -98,11 +83,6 @@ class DatabaseRegistry:
         for catalog in self.get(name).catalogs.values():
             catalog.due_s = -math.inf
 
-    def is_database_paused(self, name: str, *, is_replication: bool = False) -> bool:
-        database = self._by_name.get(name)
-        is_switching = self.is_switching and not is_replication
-        return self.is_paused or is_switching or (database is not None and database.is_paused)
-
     def status(self) -> dict[str, DatabaseStatus]:
         return {
             database.name: {
@@ -114,33 +94,23 @@ class DatabaseRegistry:
         }
 
     def inherit(self, other: DatabaseRegistry) -> None:
-        """Copy the admin state and the catalogs of the proxy whose clients are moving here from another cluster."""
-        self.is_paused = other.is_paused
+        """Copy the shutdown state and the catalogs of the proxy whose clients are moving here from another cluster."""
         self.holds.is_draining = other.holds.is_draining
-        for database in self._by_name.values():
-            database.is_paused = database.is_disabled = False
         for database in other:
-            self.get(database.name).is_paused = database.is_paused
-            self.get(database.name).is_disabled = database.is_disabled
             for source, catalog in database.catalogs.items():
                 self.get_catalog(database.name, source, is_for_routing=catalog.is_for_routing).inherit(catalog)
-
-    def accepts_logins(self, name: str) -> bool:
-        database = self._by_name.get(name)
-        return database is None or not database.is_disabled
 
     def notify_resumed(self) -> None:
         self._resumed.set()
         self._resumed = asyncio.Event()
 
     async def wait_resumed(self, login: Mapping[str, str], on_wait: Callable[[], None], *, once: bool) -> None:
-        """Wait until the login's database is not paused, calling ``on_wait`` before each wait.
+        """Wait until no move to another cluster holds the login, calling ``on_wait`` before each wait.
 
         With ``once``, raise `ServerUnavailableError` instead of waiting.
         """
-        name = login.get("database") or login["user"]
-        while self.is_database_paused(name, is_replication=get_replication_mode(login) is not None):
+        while self.is_switching and get_replication_mode(login) is None:
             if once:
-                raise ServerUnavailableError(f"database {name} is paused")
+                raise ServerUnavailableError("the proxy is switching to another cluster")
             on_wait()
             await self._resumed.wait()

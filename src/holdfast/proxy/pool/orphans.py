@@ -65,13 +65,6 @@ class OrphanedStatements:
             if (reason := get_drop_reason(orphan.server)) is not None:
                 orphan.server.abort(reason)
 
-    def kill(self, database: str) -> None:
-        """Drop the connections to a database for KILL, without counting them as lost."""
-        for orphan in list(self._orphans):
-            if orphan.server.database == database:
-                orphan.server.drop()
-                self._on_orphan_end(orphan, completed=False)
-
     def close(self) -> None:
         """Close all connections. The statements continue to run on the server."""
         for orphan in list(self._orphans):

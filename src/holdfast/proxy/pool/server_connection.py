@@ -194,7 +194,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.is_logical_walsender = False
         self.connected_at_s = time.time()
         self.is_outdated = False
-        """True if RECONNECT requires closing the connection as soon as it is idle."""
+        """True if `Reconnector` closes the connection as soon as it is idle."""
         self.catalog: object = None
         """The `CatalogCache` used to classify its statements."""
         self.has_unverified_state = False

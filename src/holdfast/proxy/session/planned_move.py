@@ -1,4 +1,4 @@
-"""The steps before a session gives up its server on purpose, as for a switchover, a hold or ``RECONNECT``.
+"""The steps before a session gives up its server on purpose, as for a switchover, a hold or new TLS settings.
 
 The client must not notice the move, so an idle batch is ended and the sequence values are saved first.
 """

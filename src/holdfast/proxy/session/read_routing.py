@@ -232,7 +232,7 @@ class ReadRouter:
             and self._keeps_isolation()
             and not _needs_primary(self._links.current.catalog.hazards, text)
             and self._exchange.replies.reported_parameters.get("standard_conforming_strings") == "on"
-            and not self._links.endpoint.databases.is_database_paused(self._links.login.database)
+            and not self._links.endpoint.databases.is_switching
             and not self._links.endpoint.databases.holds.is_draining
             and not self._eligibility_cache.has_failed(self._links.pool_key, text)
             and not self._eligibility_cache.have_settings_failed(

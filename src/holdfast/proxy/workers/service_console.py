@@ -1,4 +1,4 @@
-"""Execution of admin console commands and reloads in all workers."""
+"""Execution of SHOW commands and reloads in all workers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ import structlog
 from holdfast.core.config.timeouts import WorkerTimeouts
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.admin.commands import ConsoleCommand
-from holdfast.proxy.admin.control_commands import describe_unknown_database
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.workers.show_merge import Rows, extract_totals, merge_rows
 from holdfast.proxy.workers.worker import ControlState
@@ -23,41 +21,38 @@ log = structlog.get_logger(__name__)
 
 
 class ServiceConsole:
-    """Owner of the `ControlState`. All workers receive the commands in the same order."""
+    """Owner of the `ControlState`. All workers receive the reloads in the same order."""
 
     def __init__(self, slots: Sequence[WorkerSlot], state: ControlState, users: UserRegistry) -> None:
         self._slots = slots
         self._users = users
         self.state = state
         self.lock = asyncio.Lock()
-        """Held while `state` lacks a command that has been sent. A worker that started then would miss it."""
+        """Held while `state` lacks a reload that has been sent. A worker that started then would miss it."""
         self._totals: defaultdict[str, dict[int, Rows]] = defaultdict(dict)
         """By table and worker number, the counters that have been shown. Number 0 has those of former workers."""
 
-    async def execute(self, command: ConsoleCommand) -> list[str] | m.ErrorReport:
-        """Return the notices or the first error, once every worker has completed the command or exited."""
+    async def reload(self) -> list[str] | m.ErrorReport:
+        """Return the notices or the first error. A worker that does not respond reloads when it continues."""
         async with self.lock:
-            calls = call_workers(self._slots, "execute", command)
-            # A command changes the state before it waits for anything, so the fastest worker can describe the result.
+            calls = call_workers(self._slots, "reload")
+            # A reload waits for nothing, so the fastest worker can describe the result.
             states = await wait_for_answers(call_workers(self._slots, "describe").values(), grace_s=0)
             if not states:
                 return m.error("57P03", "no worker of the proxy is running", hint="Try again.")
             self.state = states[0]
-            if command.verb == "reload" and all(f.code != "reload_failed" for f in self.state.reload_findings):
+            if all(finding.code != "reload_failed" for finding in self.state.reload_findings):
                 with suppress(ConfigurationError):  # the file has changed again since the workers read it
                     self._users.replace_users(UserRegistry.from_settings(self.state.settings.proxy))
-        results = await wait_for_answers(calls.values())
+        results = await wait_for_answers(calls.values(), WorkerTimeouts.unresponsive_s)
         for result in results:
             if isinstance(result, m.ErrorReport):
                 return result
-        unknown = describe_unknown_database(command.name or "")
-        texts = [text for notices in results for text in notices if text != unknown]
-        if command.verb != "pause":  # whose notices count each worker's own sessions
-            texts = list(dict.fromkeys(texts))
-        return [unknown, *texts] if results and all(unknown in notices for notices in results) else texts
+        late = [f"worker {n} does not respond, and has not reloaded yet" for n in calls if not calls[n].done()]
+        return [*dict.fromkeys(text for notices in results for text in notices), *late]
 
-    async def reload(self) -> None:
-        result = await self.execute(ConsoleCommand("reload"))
+    async def reload_and_log(self) -> None:
+        result = await self.reload()
         if isinstance(result, m.ErrorReport):
             log.error("proxy.reload_failed", error=result.text)
         else:

@@ -117,7 +117,7 @@ class _WorkerSupervisor:
             await replacement.run(self._console.state.settings, partial(self._stop, is_immediate=False))
 
     def _reload(self) -> None:
-        task = asyncio.create_task(self._console.reload())
+        task = asyncio.create_task(self._console.reload_and_log())
         self._reloads.add(task)
         task.add_done_callback(self._reloads.discard)
 
@@ -203,7 +203,7 @@ class _WorkerSupervisor:
             "relay": partial(self._relay, slot),
             "shares": partial(self._grant_shares, slot),
             "tokens": self._grant_tokens,
-            "execute": self._console.execute,
+            "reload": self._console.reload,
             "show": self._console.show,
         }
 

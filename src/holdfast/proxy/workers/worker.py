@@ -17,7 +17,6 @@ from holdfast.core.config.timeouts import WorkerTimeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.findings import Finding
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.admin.commands import ConsoleCommand, ConsoleError
 from holdfast.proxy.admin.show_columns import ConsoleRow
 from holdfast.proxy.cluster_move import connect_dcs
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -34,13 +33,10 @@ from holdfast.system.http_server import cache_under_load
 
 @dataclass(frozen=True, slots=True)
 class ControlState:
-    """The results of reloads and console commands, with which a replacement worker starts."""
+    """The result of the last reload, with which a replacement worker starts."""
 
     settings: ProxySettings
     reload_findings: tuple[Finding, ...] = ()
-    is_paused: bool = False
-    paused_databases: tuple[str, ...] = ()
-    disabled_databases: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +89,7 @@ class _Worker:
             health=self._check_health,
             status=self._read_status,
             show=self._show,
-            execute=self._execute,
+            reload=self._reload,
             describe=self._describe,
             report_shares=self._limits.request_report,
             expire_catalogs=self._expire_catalogs,
@@ -102,7 +98,7 @@ class _Worker:
 
     async def run(self, state: ControlState) -> None:
         proxy = self._proxy
-        self._restore(state)
+        proxy.admin_console.proxy.reload_findings[:] = state.reload_findings
         proxy.start_worker(self._resources.sockets)
         proxy.start_process_services()
         self._supervisor.call("started", None)
@@ -118,24 +114,8 @@ class _Worker:
                 for task in tasks:
                     task.cancel()
 
-    def _restore(self, state: ControlState) -> None:
-        databases = self._proxy.databases
-        databases.is_paused = state.is_paused
-        for name in state.paused_databases:
-            databases.get(name).is_paused = True
-        for name in state.disabled_databases:
-            databases.get(name).is_disabled = True
-        self._proxy.admin_console.proxy.reload_findings[:] = state.reload_findings
-
     async def _describe(self) -> ControlState:
-        databases = self._proxy.active.databases
-        return ControlState(
-            self._proxy.settings,
-            tuple(self._proxy.admin_console.proxy.reload_findings),
-            databases.is_paused,
-            tuple(database.name for database in databases if database.is_paused),
-            tuple(database.name for database in databases if database.is_disabled),
-        )
+        return ControlState(self._proxy.settings, tuple(self._proxy.admin_console.proxy.reload_findings))
 
     async def _send_heartbeats(self) -> None:
         """Keep the gauges current, and accept the new clients of workers that do not."""
@@ -169,11 +149,8 @@ class _Worker:
     async def _show(self, table: str) -> list[ConsoleRow]:
         return self._proxy.active.admin_console.show_commands.get_rows(table)
 
-    async def _execute(self, command: ConsoleCommand) -> list[str] | m.ErrorReport:
-        try:
-            return await self._proxy.active.admin_console.execute_locally(command)
-        except ConsoleError as error:
-            return error.report
+    async def _reload(self) -> list[str] | m.ErrorReport:
+        return self._proxy.active.admin_console.reload_locally()
 
     async def _expire_catalogs(self, database: str) -> None:
         self._proxy.active.databases.expire_catalogs(database)

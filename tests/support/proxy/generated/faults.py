@@ -143,12 +143,13 @@ class Faults:
         await self._fail_over(target)
 
     async def _pause(self) -> None:
-        commands = self._scenario.proxy.admin_console.commands
-        pause = asyncio.create_task(commands.pause(None))
+        """Hold new transactions as the switch of a major upgrade does, and replace the server connections."""
+        proxy = self._scenario.proxy
+        proxy.set_switching(True)
+        proxy.reconnector.reconnect()
         await self._sleep()
         self._network.log("cluster", "resumes")
-        commands.resume(None)
-        await pause
+        proxy.set_switching(False)
 
     async def _hold(self) -> None:
         dcs = self._scenario.dcs

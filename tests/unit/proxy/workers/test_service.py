@@ -13,8 +13,6 @@ from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.config.reload import describe_failed_reload
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.pgwire import messages as m
-from holdfast.proxy.admin.commands import ConsoleCommand
-from holdfast.proxy.admin.control_commands import describe_unknown_database
 from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.workers.service_console import ServiceConsole
 from holdfast.proxy.workers.service_status import ServiceStatus
@@ -24,7 +22,6 @@ from tests.support.proxy.workers import ScriptedChannel, build_slots
 
 __all__ = ["sim"]
 
-UNKNOWN = describe_unknown_database("shop")
 ERROR = m.error("55000", "failed")
 POLICY = DEFAULT_POLICY.to_json()
 
@@ -171,24 +168,23 @@ def test_databases_keep_their_order_whichever_worker_uses_them(service: Service)
 
 
 @pytest.mark.parametrize(
-    ("verb", "answers", "expected"),
+    ("answers", "delay_s", "expected"),
     [
-        ("kill", ([UNKNOWN, "a"], ["a", UNKNOWN, "b"]), [UNKNOWN, "a", "b"]),
-        ("reload", ([UNKNOWN, "a"], ["a"]), ["a"]),
-        ("pause", (["pinned"], ["pinned"]), ["pinned", "pinned"]),
-        ("resume", (["a"], ERROR), ERROR),
+        ((["a"], ["a", "b"]), 1, ["a", "b"]),
+        ((["a"], ERROR), 1, ERROR),
+        ((["a"], ["b"]), 100, ["b", "worker 1 does not respond, and has not reloaded yet"]),
     ],
 )
-def test_command_waits_for_all_workers_but_its_state_only_for_the_fastest(
-    service: Service, verb: str, answers: tuple[object, object], expected: object
+def test_reload_waits_for_all_responsive_workers_but_its_state_only_for_the_fastest(
+    service: Service, answers: tuple[object, object], delay_s: float, expected: object
 ) -> None:
-    paused = ControlState(service.sim.proxy.settings, is_paused=True)
-    service.answer("execute", *answers)
-    service.answer("describe", None, paused)
-    service.workers[0].delay_s = 10
-    command = asyncio.create_task(service.console.execute(ConsoleCommand(verb, "shop")))
+    state = ControlState(service.sim.proxy.settings, tuple(describe_failed_reload(ConfigurationError("invalid"))))
+    service.answer("reload", *answers)
+    service.answer("describe", None, state)
+    service.workers[0].delay_s = delay_s
+    command = asyncio.create_task(service.console.reload())
     service.sim.advance(0)
-    assert (service.console.state, service.console.lock.locked(), command.done()) == (paused, False, False)
+    assert (service.console.state, service.console.lock.locked(), command.done()) == (state, False, False)
     service.sim.advance(10)
     assert command.result() == expected
 
@@ -200,26 +196,21 @@ def test_users_of_future_workers_change_only_with_a_successful_reload(service: S
     settings = service.sim.proxy.settings
     settings = settings.model_copy(update={"proxy": settings.proxy.model_copy(update={"users_file": path})})
     failure = tuple(describe_failed_reload(ConfigurationError("invalid")))
-    service.answer("execute", [], [])
-    for verb, findings, users in (
-        ("set", (), []),
-        ("kill", (), []),
-        ("reload", failure, []),
-        ("reload", (), ["alice"]),
-    ):
+    service.answer("reload", [], [])
+    for findings, users in ((failure, []), ((), ["alice"])):
         service.answer("describe", *[ControlState(settings, findings)] * 2)
-        assert service.sim.run(service.console.execute(ConsoleCommand(verb))) == []
+        assert service.sim.run(service.console.reload()) == []
         assert list(service.sim.proxy.users) == users
 
 
-def test_command_fails_without_workers(service: Service) -> None:
+def test_reload_fails_without_workers(service: Service) -> None:
     service.retire(1)
     service.retire(2)
-    result = service.sim.run(service.console.execute(ConsoleCommand("pause")))
+    result = service.sim.run(service.console.reload())
     assert isinstance(result, m.ErrorReport)
     assert result.sqlstate == "57P03"
     with capture_logs() as logs:
-        service.sim.run(service.console.reload())
+        service.sim.run(service.console.reload_and_log())
     assert [entry["event"] for entry in logs] == ["proxy.reload_failed"]
 
 

@@ -9,7 +9,6 @@ from typing import Any, cast
 import pytest
 
 from holdfast.core.model.quarantine import QuarantineState
-from holdfast.proxy.admin.commands import ConsoleCommand
 from holdfast.proxy.group import SharedGauges, WorkerGauge, WorkerGroup
 from holdfast.proxy.net.channel import Channel
 from holdfast.proxy.run import Proxy
@@ -173,12 +172,11 @@ def test_tokens_of_a_rate_quota_are_fetched_in_batches_one_request_at_a_time(wor
     assert [(call[0], *call[2:]) for call in worker.supervisor.calls] == [("tokens", 70, 2)] * 3
 
 
-def test_replacement_continues_with_the_state_that_a_worker_describes(worker: Worker) -> None:
+def test_worker_describes_the_result_of_a_reload_for_its_replacement(worker: Worker) -> None:
     settings = worker.sim.proxy.settings
     assert worker.call("describe") == ControlState(settings)
-    worker.worker._restore(ControlState(settings, (), True, ("a",), ("b",)))
-    assert worker.call("execute", ConsoleCommand("pause")).sqlstate == "55000"
-    assert worker.call("describe") == ControlState(settings, (), True, ("a",), ("b",))
+    assert worker.call("reload").sqlstate == "F0000"
+    assert [finding.code for finding in worker.call("describe").reload_findings] == ["reload_failed"]
 
 
 def test_worker_accepts_for_a_sibling_that_has_been_silent_for_a_second(

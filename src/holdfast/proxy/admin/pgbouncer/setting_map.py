@@ -20,8 +20,6 @@ class SettingMapping:
     """Holdfast units per PgBouncer unit, such as 1000 for seconds to milliseconds."""
     is_changeable: bool = True
     """True if it can be changed without a restart."""
-    zero_means_unlimited: bool = False
-    """True if 0 disables the limit in PgBouncer."""
 
     @property
     def default(self) -> Any:
@@ -36,23 +34,6 @@ class SettingMapping:
         if isinstance(value, tuple):
             return ",".join(value)
         return f"{value / self.unit_factor:g}" if isinstance(value, int | float) else str(value)
-
-    def from_pgbouncer(self, text: str) -> Any:
-        """Convert a PgBouncer value without validating its range.
-
-        Raises `ValueError` with a message for the operator.
-        """
-        if isinstance(self.default, tuple):
-            return tuple(name for part in text.split(",") if (name := part.strip()))
-        if not isinstance(self.default, int | float):
-            return text
-        try:
-            number = float(text) * self.unit_factor
-        except ValueError:
-            raise ValueError(f"expected a number, not {text!r}") from None
-        if number == 0 and self.zero_means_unlimited:
-            raise ValueError("this limit cannot be disabled with 0; use a large value instead")
-        return int(number) if number.is_integer() else number
 
 
 SETTING_MAPPINGS: Final[Mapping[str, SettingMapping]] = {
@@ -71,11 +52,11 @@ SETTING_MAPPINGS: Final[Mapping[str, SettingMapping]] = {
     "listen_port": SettingMapping("proxy", "write_port", is_changeable=False),
     "max_client_conn": SettingMapping("proxy", "max_client_conn"),
     "pool_mode": SettingMapping("proxy", "pool_mode"),
-    "query_wait_timeout": SettingMapping("timeouts", "hold_timeout_ms", unit_factor=1000, zero_means_unlimited=True),
+    "query_wait_timeout": SettingMapping("timeouts", "hold_timeout_ms", unit_factor=1000),
     "server_connect_timeout": SettingMapping(
-        "timeouts", "server_connect_timeout_ms", unit_factor=1000, is_changeable=False, zero_means_unlimited=True
+        "timeouts", "server_connect_timeout_ms", unit_factor=1000, is_changeable=False
     ),
-    "server_idle_timeout": SettingMapping("proxy", "server_idle_timeout_s", zero_means_unlimited=True),
+    "server_idle_timeout": SettingMapping("proxy", "server_idle_timeout_s"),
     "server_lifetime": SettingMapping("proxy", "server_lifetime_s"),
     "server_tls_ca_file": SettingMapping("proxy", "server_tls_ca_file"),
     "server_tls_sslmode": SettingMapping("proxy", "server_tls_mode"),
