@@ -18,6 +18,8 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "ProxySettings.proxy.server_sockets": "The same.",
+    "RoleLookup.login_version": "It is optional in 0.3.0, whose proxy reuses no connection without it.",
+    "CatalogVersion.history": "The same.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",
     "InterruptedCommits.tokens.*": "Only the command that reads the reports assigned possibly_interrupted.",

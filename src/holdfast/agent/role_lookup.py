@@ -47,45 +47,25 @@ from holdfast.postgres.session import SuperuserSession
 _ROLE_STATE: Final = "'role state'"
 """The placeholder for `build_role_state_sql`."""
 _ROLE_QUERY: Final = f"""
-WITH RECURSIVE wanted AS (SELECT *, xmin AS row_version FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
+WITH RECURSIVE wanted AS (SELECT * FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
      groups (id) AS (SELECT oid FROM wanted UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
 SELECT CASE WHEN octet_length(rolpassword) <= 8192 THEN rolpassword END,
        extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
        ARRAY(SELECT datname::text FROM pg_database d WHERE NOT has_database_privilege(wanted.oid, d.oid, 'CONNECT')),
        ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn),
        oid::bigint, (SELECT {_ROLE_STATE} FROM wanted r),
-       (SELECT json_object_agg(datname, {DATABASE_STATE_SQL})::text FROM wanted r, pg_database d),
-       pg_conf_load_time()::text,
-       CASE WHEN rolconnlimit = -1 AND NOT pg_is_in_recovery()
-             AND NOT EXISTS (SELECT FROM pg_database WHERE datconnlimit >= 0)
-             AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)
-               AND CASE WHEN pg_column_compression(setconfig) IS NOT NULL OR pg_column_size(setconfig) > 8192 THEN true
-                   ELSE setconfig::text ~* '[{{,"](role|session_authorization|seed|[a-z_]*libraries)=' END)
-            THEN concat_ws(':', oid, row_version, (SELECT sum(hashtext(xmin::text)) FROM pg_database),
-                           (SELECT sum(hashtext(xmin::text)) FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)))
-       END
+       (SELECT json_object_agg(datname, {DATABASE_STATE_SQL})::text FROM wanted r, pg_database d)
   FROM wanted
 """
 """Unlike pg_has_role(), HBA rules do not take a superuser for a member of every role.
 
-The role's state and the last two columns form the login version. A database's row changes with its first login trigger.
-There is no version under a connection limit, towards which an idle connection would count, or with a default that a
-reset does not restore.
-Large defaults count as such without being read, because any role can make its own as large as it likes.
-Before PostgreSQL 18, that also applies to its password, which then counts as absent.
+Before PostgreSQL 18, a role can make its password as large as it likes, so a large one counts as absent.
 """
 _LOOKUP_QUERY: Final = f"""
 SELECT * FROM (SELECT coalesce(json_agg(rule)::text, '[]') FROM ({ALL_RULES_QUERY}) rule) rules
   LEFT JOIN ({_ROLE_QUERY}) wanted ON true
 """
 """One statement, because every login waits for it."""
-_LIBRARIES_QUERY: Final = """
-SELECT current_setting('shared_preload_libraries')
- UNION SELECT setting FROM pg_file_settings WHERE name ~* '^(session|local)_preload_libraries$'
-"""
-"""The agent's own session overrides the last two parameters."""
-_STATELESS_LIBRARIES: Final = frozenset(("", "pg_stat_statements", "auto_explain"))
-"""Libraries that neither act at login nor keep state that a session can observe."""
 _PRIVILEGE_QUERY: Final = f"SELECT {IS_PRIVILEGED_SQL} FROM pg_authid r WHERE rolname = %s::text"
 
 SERVED_ROLES: Final[ContextVar[Collection[str] | None]] = ContextVar("served_roles", default=None)
@@ -105,8 +85,6 @@ class RoleReader:
         self._get_session = get_session
         self._rules_json: str | None = None
         self._rules: tuple[HbaRule, ...] = ()
-        self._configuration_time = ""
-        self._has_stateless_libraries = False
 
     async def read(self, name: str) -> RoleLookup:
         """Return the role's credentials and the rules for TCP. Raises `PostgresError`."""
@@ -114,7 +92,7 @@ class RoleReader:
         query = _LOOKUP_QUERY.replace(_ROLE_STATE, build_role_state_sql(await session.read_major()))
         (row,) = await session.fetch(query, (_conceal(name),))
         rules_json, secret, until_s, member_of, denied, closed, *versions = row
-        role_id, role_state, database_states, configuration_time, catalog_version = versions
+        role_id, role_state, database_states = versions
         rules = tuple(rule for rule in self._parse_rules(rules_json) if rule.type != "local")
         access = RoleAccess(
             member_of=member_of or (),
@@ -129,8 +107,7 @@ class RoleReader:
         if access.has_md5_secret:  # the hash is enough to log in, so only `check` reveals it
             secret = None
         until_s = None if until_s in (None, math.inf) else max(until_s, 0)  # JSON has no infinity
-        version = await self._build_login_version(configuration_time, catalog_version, role_state)
-        return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=rules, login_version=version)
+        return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=rules)
 
     def _parse_rules(self, rules_json: str) -> tuple[HbaRule, ...]:
         depends_on_interfaces = "samehost" in rules_json or "samenet" in rules_json
@@ -146,18 +123,6 @@ class RoleReader:
         elif self._rules_json is None:  # otherwise keep the last valid rules, as the server does
             raise PostgresError("pg_hba.conf has an invalid line: see the column error of pg_hba_file_rules")
         return self._rules
-
-    async def _build_login_version(
-        self, configuration_time: str, catalog_version: str | None, role_state: str
-    ) -> str | None:
-        if catalog_version is None:
-            return None
-        if configuration_time != self._configuration_time:
-            rows = await self._get_session().fetch(_LIBRARIES_QUERY)
-            libraries = {name.strip(' "') for (names,) in rows for name in (names or "").split(",")}
-            self._has_stateless_libraries = libraries <= _STATELESS_LIBRARIES
-            self._configuration_time = configuration_time
-        return f"{configuration_time} {catalog_version} {role_state}" if self._has_stateless_libraries else None
 
     async def find_socket(self, login: SocketLogin) -> ServerSocket:
         """Return the socket if the login needs a SCRAM password both there and over TCP. Raises `PostgresError`."""

@@ -33,17 +33,12 @@ DATABASES_MAX: Final = 8
 """The number of databases that are sampled at a time."""
 CATALOG_ROWS_MAX: Final = 50_000
 """Size from which the checksum costs several times as much as a proxy's own check, which reads only a few names."""
-_REUSE_ROWS_MAX: Final = 20_000
-"""Size at which the checksum takes about as long as starting a backend."""
-_REUSE_CONNECTIONS_MAX_RATIO: Final = 0.75
-"""Fraction of ``max_connections`` above which a proxy must keep no connection without a client."""
 SESSION_SETTINGS: Final = {
     "client_min_messages": SERVER_DEFAULT,
     "log_min_duration_statement": "-1",
     "idle_session_timeout": str(Timeouts.catalog_session_ms),  # in case the agent freezes
     "plan_cache_mode": "force_generic_plan",
-    # `_SAMPLE_QUERY` counts the entries of a bitmap scan in its own process.
-    "track_counts": "on",
+    # `_SAMPLE_QUERY` must read only the rows of user-defined objects.
     "enable_bitmapscan": "on",
     "enable_indexscan": "off",
     "enable_seqscan": "off",
@@ -85,15 +80,11 @@ UNION ALL SELECT 1 FROM pg_settings
 
 # This covers all rows from which the proxy's `catalog_queries` derive their checksums. The two built-in functions
 # write a commit token, and their rows have the privileges.
-#
-# An object that was created and dropped again leaves only dead entries in the index of pg_depend, which a bitmap scan
-# counts. VACUUM can remove them, so the statistics are read too. Those can be late, and are slow before version 15.
-_INDEX_ENTRIES: Final = "pg_stat_get_xact_tuples_returned('pg_depend_depender_index'::regclass)"
 _UNNAMED_VERSIONS: Final = " ".join(
     f"UNION ALL SELECT xmin FROM {catalog.name} WHERE oid >= 16384" for catalog in UNNAMED_PARTS
 )
 _SAMPLE_QUERY: Final = f"""
-WITH scan (entries_before, sums, entries_after) AS MATERIALIZED (SELECT {_INDEX_ENTRIES}, (
+WITH scan (sums) AS MATERIALIZED (
   SELECT ARRAY[count(*), sum(hashtextextended(xmin::text, 0))] FROM (
     SELECT xmin FROM pg_proc WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_proc WHERE oid IN (3577, 5060)
@@ -101,13 +92,8 @@ WITH scan (entries_before, sums, entries_after) AS MATERIALIZED (SELECT {_INDEX_
     UNION ALL SELECT xmin FROM pg_type WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_depend WHERE objid >= 16384
     {_UNNAMED_VERSIONS}
-    LIMIT {CATALOG_ROWS_MAX}) AS versions), {_INDEX_ENTRIES})
-SELECT concat_ws(':', oid, sums[1], sums[2]), pg_conf_load_time()::text,
-  CASE WHEN sums[1] < {_REUSE_ROWS_MAX}
-    AND {_CONNECTION_COUNT} <= {_REUSE_CONNECTIONS_MAX_RATIO} * current_setting('max_connections')::int
-  THEN concat_ws(':', entries_after - entries_before, CASE WHEN current_setting('server_version_num')::int >= 150000
-    THEN pg_stat_get_tuples_inserted('pg_depend'::regclass) + pg_stat_get_vacuum_count('pg_depend'::regclass)
-      + pg_stat_get_autovacuum_count('pg_depend'::regclass) END) ELSE '' END
+    LIMIT {CATALOG_ROWS_MAX}) AS versions)
+SELECT concat_ws(':', oid, sums[1], sums[2]), pg_conf_load_time()::text
   FROM pg_database, scan
  WHERE datname = %s AND datname = current_database() AND sums[1] < {CATALOG_ROWS_MAX} AND {_HAS_SPARE_CONNECTIONS}"""
 _UNCLAIMED_SAMPLE_QUERY: Final = f"{_SAMPLE_QUERY} AND {_IS_NOT_CLAIMED}"
@@ -294,10 +280,8 @@ class CatalogSampler:
             self._has_stateful_code.update((row[0], row[-1]) for row in rows)
         if not rows:
             return None
-        checksum, load_time, history, *_ = rows[0]
-        version = CatalogVersion(
-            checksum=checksum, has_stateful_code=self._has_stateful_code[checksum], history=history
-        )
+        checksum, load_time, *_ = rows[0]
+        version = CatalogVersion(checksum=checksum, has_stateful_code=self._has_stateful_code[checksum])
         if self._accepted_load_times.get(database) != load_time:
             # Only a client's own backend can tell whether a default that suppresses warnings applies to it.
             if await session.fetch(_HIDES_WARNINGS_QUERY, as_superuser=True):

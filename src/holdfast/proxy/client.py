@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar, cast
 import structlog
 
 from holdfast.core.config.policy import ReadRoute
-from holdfast.core.config.timeouts import REUSE_IDLE_S, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_errors import OTHER
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.errors import ProtocolViolationError
@@ -62,7 +62,6 @@ from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_ho
 from holdfast.proxy.net.reactor import discard_data
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
 from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
-from holdfast.proxy.pool.reuse import ReuseCandidate
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import ServerCredentials, UserCredentials, UserRegistry
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
@@ -157,7 +156,7 @@ class ProxyClient(asyncio.Protocol):
 
     __slots__ = (
         *("__weakref__", "_address", "_buffer", "_can_restart_login", "_cancel_task", "_context", "_credentials"),
-        *("_data_future", "_endpoint", "_is_lost", "_is_paused", "_login_version", "_may_send_ahead"),
+        *("_data_future", "_endpoint", "_is_lost", "_is_paused", "_may_send_ahead"),
         *("_must_restart_login", "_preamble", "_provisional", "_role", "_steps", "_task", "_transport", "_user"),
         *("connected_at_s", "output", "session", "timer"),
     )
@@ -179,7 +178,6 @@ class ProxyClient(asyncio.Protocol):
         self._preamble: PreambleReader | None = None
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self._credentials: ServerCredentials | None = None  # likewise for the other methods
-        self._login_version: str | None = None
         self._role: RoleVersion | None = None  # as reported with the credentials
         self._provisional: ProvisionalLogin | None = None  # until the session takes it over
         self.session: ClientHandler | None = None
@@ -377,7 +375,7 @@ class ProxyClient(asyncio.Protocol):
                 loss = classify_connection_loss(old.exchange.queue)
                 old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
                 old = None
-        self._login_version = self._role = None  # they describe the other cluster
+        self._role = None  # it describes the other cluster
         provisional = old.provisional_login if isinstance(old, Session) else self._provisional
         if provisional is not None:
             provisional.role = UNKNOWN_ROLE_VERSION
@@ -616,7 +614,7 @@ class ProxyClient(asyncio.Protocol):
         users = self._context.users
         if login.database == CONSOLE_DATABASE and users.console_users and login.user in users.console_users:
             return users.console_users
-        source, self._login_version = await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
+        source = await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
         is_cached = source is LookupSource.CACHE
         # A standby would itself admit the client to what it has replayed.
         needs_primary = self._endpoint.kind is EndpointKind.WRITE and login.database != CONSOLE_DATABASE
@@ -800,7 +798,6 @@ class ProxyClient(asyncio.Protocol):
         key = (self._endpoint.kind, tuple(sorted(key_parameters.items())))
         # A role that has changed gets a login of its own, with the server's parameters or its refusal.
         cached_parameters = context.get_cached_parameters((key, role if is_pooled else None))
-        candidate = self._consider_reuse(session)
         needs_server = cached_parameters is None or (session.pool is None and self._endpoint.can_serve())
         if (provisional := self._provisional) is not None:
             # Routed reads need more than the cache, and the primary can confirm the login if no agent answers.
@@ -815,15 +812,13 @@ class ProxyClient(asyncio.Protocol):
                 session.defer_login(provisional)
                 needs_server = False
             session.links.accept_role(provisional.role)
-        server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
-        if server is None and needs_server:
+        server = None
+        if needs_server:
             with contextlib.suppress(ServerUnavailableError):
                 server = await self._endpoint.acquire(session.links, once=cached_parameters is not None, is_login=True)
         if server is not None and session.pool is None:
             process_id, secret = context.issue_cancel_key(login, server)
             session.set_cancel_key(process_id, secret)
-            if candidate is not None:
-                session.links.allow_reuse(candidate, server)
         if server is not None:
             parameters = dict(server.parameters)
             context.cache_parameters((key, session.links.pool_key.role if is_pooled else None), parameters)
@@ -839,19 +834,6 @@ class ProxyClient(asyncio.Protocol):
             notices += warning.encode(m.NOTICE)
         self._send_login_response(parameters, process_id, secret, notices)
         self._activate_session(session, server, parameters)
-
-    def _consider_reuse(self, session: Session) -> ReuseCandidate | None:
-        """Return None unless the lookup for this login has covered all that the primary would check and apply."""
-        endpoint = self._endpoint
-        if self._provisional is not None:
-            return None
-        if self._login_version is None or self._credentials is not None or session.pool is not None:
-            return None
-        # A client that delays its password must not outlast a change of its role.
-        is_recent = time.time() - self.connected_at_s < REUSE_IDLE_S
-        if endpoint.kind is not EndpointKind.WRITE or not is_recent:
-            return None
-        return endpoint.pools.reuse.begin_session(session.login.parameters, self._login_version)
 
     async def _start_replication(self, login: StartupMessage) -> None:
         """Complete the login with a walsender of its own, so that the server checks the role's privileges."""

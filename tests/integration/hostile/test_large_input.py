@@ -106,7 +106,6 @@ async def test_huge_defaults_are_not_read_and_hide_no_other_role(lab: Lab) -> No
     primary = await lab.primary()
     await lab.execute("a", "CREATE ROLE guest LOGIN; CREATE ROLE other; ALTER ROLE other SET synchronous_commit = off")
     reader = RoleReader(lambda: primary.instance.get_session("role lookup"))
-    assert (await reader.read("guest")).login_version is not None
     await lab.execute(
         "a", "DO $$ BEGIN EXECUTE format('ALTER ROLE guest SET my.text = %L', repeat('a', 30000000)); END $$"
     )
@@ -115,7 +114,6 @@ async def test_huge_defaults_are_not_read_and_hide_no_other_role(lab: Lab) -> No
     assert findings[NOT_EXAMINED].detail.endswith(": role guest.")
     lookup = await reader.read("guest")
     assert lookup.access.can_log_in
-    assert lookup.login_version is None
 
 
 async def test_number_of_findings_is_bounded(lab: Lab) -> None:

@@ -278,25 +278,6 @@ async def test_checksum_changes_with_every_definition(server: Server, agent: Age
     assert (await agent.sampler.sample("app")).checksum == version.checksum
 
 
-@with_oldest_and_newest
-async def test_history_reveals_dropped_objects_before_the_statistics_do(server: Server, agent: Agent) -> None:
-    install(server, ENTER + TRIGGER + "create table t (a text primary key references t); create domain d as text")
-    for changes in (
-        (f"alter table t alter a set default {SET}", "alter table t alter a drop default"),
-        ("create view ledger as select 1", "drop view ledger"),
-        ("create function lower(int) returns int return 1", "drop function lower(int)"),
-        ("create operator + (rightarg = float8, function = setseed)", "drop operator state.+ (none, float8)"),
-        ("create trigger g after delete on t execute function fire()", "drop trigger g on t"),
-        ("create policy p on t using (true)", "drop policy p on t"),
-        ("create index i on t (a)", "drop index i"),
-        (f"alter domain d add constraint c check (value <> {SET})", "alter domain d drop constraint c"),
-    ):
-        before = await agent.sampler.sample("app")
-        for change in changes:
-            server.query(f"set track_counts = off; set search_path = state; {change}", "app")
-        assert (await agent.sampler.sample("app")).history not in ("", before.history), changes
-
-
 @pytest.mark.parametrize("agent", ["session", "transaction"], indirect=True)
 async def test_state_survives_code_that_is_created_used_and_dropped(
     cluster: Cluster, server: Server, agent: Agent, connect: Connect, monkeypatch: pytest.MonkeyPatch

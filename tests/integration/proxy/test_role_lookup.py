@@ -13,6 +13,7 @@ from holdfast.agent.role_lookup import RoleReader
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.core.model.role_lookup import ROLE_PATH, RoleAccess
 from holdfast.postgres.session import SuperuserSession
+from holdfast.proxy.endpoint.login_throttle import LoginSteps
 from holdfast.proxy.endpoint.role_lookup import RoleLookupClient
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
@@ -95,6 +96,24 @@ async def test_role_changes_apply_to_the_next_login(agent: AgentRoute, cluster: 
     agent.server.query("drop role newcomer")
     assert REFUSED in await login_error(cluster, **NEWCOMER | {"password": "x"})
     assert REFUSED in await login_error(cluster, user="ü&" * 3000)
+
+
+async def test_late_answer_of_an_agent_does_not_admit_an_old_password(
+    agent: AgentRoute, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent.server.query("alter role newcomer password 'old'")
+    outdated = await agent.reader.read("newcomer")
+    agent.server.query("alter role newcomer password 'first'")
+    proxy = await agent.start_proxy(pool_mode="transaction")
+    await log_in(cluster, **NEWCOMER)
+    wait = LoginSteps.wait
+
+    async def receive_late_answer(steps: LoginSteps) -> None:
+        await wait(steps)
+        proxy.users.update_queried_user("newcomer", outdated.secret, access=outdated.access)
+
+    monkeypatch.setattr(LoginSteps, "wait", receive_late_answer)
+    assert REFUSED in await login_error(cluster, **NEWCOMER | {"password": "old"})
 
 
 async def test_database_privileges_apply_despite_pooled_connections(agent: AgentRoute, cluster: Cluster) -> None:

@@ -104,7 +104,7 @@ def queries(sim: SimulatedProxy, use_agents: None, monkeypatch: pytest.MonkeyPat
 
 
 async def look_up(sim: SimulatedProxy, *, uses_cache: bool = True) -> LookupSource:
-    return (await sim.endpoint.auth_query.refresh_user("app", LoginSteps(LoginThrottle()), uses_cache=uses_cache))[0]
+    return await sim.endpoint.auth_query.refresh_user("app", LoginSteps(LoginThrottle()), uses_cache=uses_cache)
 
 
 def fill_cache(sim: SimulatedProxy) -> None:

@@ -12,7 +12,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.core.pgwire.startup import GSS_REQUEST, LOGIN_BYTES_MAX, TLS_REQUEST
 from holdfast.proxy.client import ProxyClient
-from holdfast.proxy.endpoint.auth_query import LookupResult, LookupSource
+from holdfast.proxy.endpoint.auth_query import LookupSource
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX
@@ -83,7 +83,7 @@ def verifier(sim: SimulatedProxy, monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     verifier.check_md5.return_value = "md5hash"
     for name in ("check_md5", "check_ldap", "check_certificate"):
         monkeypatch.setattr(LoginVerifier, name, getattr(verifier, name))
-    lookup = LookupResult(LookupSource.CURRENT)
+    lookup = LookupSource.CURRENT
     monkeypatch.setattr(type(sim.endpoint.auth_query), "refresh_user", lambda *arguments: asyncio.sleep(0, lookup))
     monkeypatch.setattr(sim.proxy, "confirm_read_lease", lambda: asyncio.sleep(0))
     return verifier

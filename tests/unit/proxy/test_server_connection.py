@@ -348,18 +348,6 @@ def test_replay_fails_for_a_setting_but_not_for_a_statement(
     assert isinstance(expected, str) or not server.take_unread()
 
 
-@pytest.mark.parametrize(
-    ("response", "expected"),
-    [
-        (READY + result([b"t"]), [[b"t"]]),
-        (failure("25001") + result([b"t"]), "ServerNotReadyError"),
-        (READY + failure("42501"), "ServerNotReadyError"),
-    ],
-)
-def test_reset_and_its_query_must_both_succeed(sim: SimulatedProxy, response: bytes, expected: object) -> None:
-    assert finish(sim, Wire(response).server.reset_and_query("select"))[0] == expected
-
-
 @pytest.mark.parametrize(("status", "expected"), [(m.IDLE, None), (m.IN_TRANSACTION, "ServerNotReadyError")])
 def test_rollback_must_end_the_transaction(sim: SimulatedProxy, status: int, expected: str | None) -> None:
     wire = Wire(m.ready_for_query(status))

@@ -1,7 +1,5 @@
 """The byte streams of a session: pipelines, large messages, flow control and their end (docs/internals/proxy.md)."""
 
-from types import SimpleNamespace
-from typing import Any, cast
 from unittest.mock import patch
 
 import pytest
@@ -161,53 +159,6 @@ def test_only_an_error_after_which_clients_retry_is_replaced_if_work_may_commit(
     assert client.read() == expected
     assert b"the text\0" in client.wire.received
     assert b"HThe hint." in client.wire.received
-
-
-@pytest.mark.parametrize(
-    ("obstacle", "is_offered"),
-    [
-        (None, True),
-        ("block", False),
-        ("open batch", False),
-        ("no logout", False),
-        ("long session", False),
-        ("routing", False),
-        ("cancel request", False),
-        ("late cancel request", False),
-        ("backlog", False),
-        ("partial message", False),
-    ],
-)
-def test_connection_is_offered_for_reuse_only_after_a_clean_logout(
-    proxy: ScriptedProxy, obstacle: str | None, is_offered: bool
-) -> None:
-    client = proxy.connect_routed() if obstacle == "routing" else proxy.connect()
-    server = client.server
-    recorded: list[bytes] = []
-    offered: list[object] = []
-
-    def record_input(data: bytes, now_s: float) -> bool:
-        recorded.append(data)
-        return obstacle != "long session"
-
-    def offer(candidate: object, connection: Any) -> None:
-        offered.append(connection)
-        connection.close()
-
-    candidate = SimpleNamespace(record_login=id, record_input=record_input)
-    client.session.links.allow_reuse(cast(Any, candidate), server.connection)
-    vars(proxy.endpoint.pools.reuse).update(offer=offer)
-    client.run(parse(READ) if obstacle == "open batch" else "begin" if obstacle == "block" else INSERT)
-    server.connection.pending_cancels = obstacle == "cancel request"
-    server.connection.has_unconfirmed_cancel = obstacle == "late cancel request"
-    client.session.on_client_backpressure(obstacle == "backlog")
-    server.send(NOTIFICATION[:-1] * (obstacle == "partial message"))
-    if obstacle == "no logout":
-        client.disconnect()
-    else:
-        client.run(TERMINATE)
-    assert offered == [server.connection] * is_offered
-    assert not is_offered or recorded == [m.query(INSERT), TERMINATE]
 
 
 # Large messages

@@ -20,8 +20,6 @@ HTTP_KEEPALIVE_S = 75.0
 """Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
 CLIENT_PORT_TIMEOUT_S = 4.0
 """Time in which a host's kernel must accept a connection to a proxy. It allows for two retransmissions."""
-REUSE_IDLE_S = 1.0
-"""Time for which session pooling keeps a connection without a client. DROP DATABASE waits 5 s for other backends."""
 LOST_PROXY_S = 40.0
 """Time without a read lease, a report or a new statement after which a proxy's sessions are ended."""
 HUNG_PROCESS_S = 60

@@ -15,8 +15,6 @@ class CatalogVersion(BaseModel, frozen=True):
     """Changes with any definition that a catalog check reads. It is the same on a standby that has caught up."""
     has_stateful_code: bool = True
     """False if no object changes or reads session state, suppresses warnings, notifies or writes to another server."""
-    history: str = ""
-    """Changes also if an object was created and dropped again. Empty if connections must not be kept for reuse."""
 
 
 UNKNOWN_CATALOG_VERSION: Final = CatalogVersion()

@@ -78,8 +78,6 @@ class RoleLookup(BaseModel, frozen=True):
     hba_rules: tuple[HbaRule, ...]
     caller_address: str | None = None
     """The IP address from which the request has arrived, after any NAT."""
-    login_version: str | None = None
-    """A value that changes with whatever the primary checks or applies at login; null if each needs a new backend."""
 
 
 class ClientTrust(BaseModel, frozen=True):

@@ -1,8 +1,8 @@
 """What PostgreSQL's built-in functions do, beyond what their declared volatility says.
 
 All analyses of the catalog use this table, which must be reviewed for each major version. A volatile function that it
-omits is not repeated, and its connection is not reused. Unless a function is immutable, it needs a trait to run on a
-standby. See docs/internals/proxy.md, "The catalog walk".
+omits is not repeated. Unless a function is immutable, it needs a trait to run on a standby.
+See docs/internals/proxy.md, "The catalog walk".
 """
 
 from __future__ import annotations
@@ -24,11 +24,6 @@ class Trait(Flag):
     NOT_REPEATABLE = auto()
     """Although it may be stable, an equal result on another server proves nothing."""
 
-    DISCARDED = auto()
-    """It is volatile, but ``DISCARD ALL`` undoes its effects on the session."""
-    NOT_DISCARDED = auto()
-    """Although it may be stable, it can load a library or run code that the statement does not name."""
-
     ON_STANDBY = auto()
     """A standby gives the result of the primary."""
     STANDBY_REJECTS = auto()
@@ -49,35 +44,31 @@ SESSION_TRAITS: Final = (
 
 # Each entry is a regular expression for Python and PostgreSQL. Those with `SESSION_TRAITS` or `LOCKS` are plain names.
 _FUNCTIONS: Final = {
-    Trait.READS | Trait.DISCARDED | Trait.ON_STANDBY: """
+    Trait.READS | Trait.ON_STANDBY: """
         random random_normal array_sample array_shuffle gen_random_uuid uuidv4 uuidv7 clock_timestamp timeofday
         current_query pg_sleep pg_sleep_for pg_sleep_until system bernoulli""",
-    Trait.READS | Trait.DISCARDED: "pg_is_in_recovery",
-    Trait.DISCARDED: "pg_current_wal_lsn pg_current_wal_insert_lsn",
-    Trait.WRITES | Trait.DISCARDED: """
+    Trait.READS: "pg_is_in_recovery",
+    Trait.WRITES: """
         RI_FKey_[a-z_]+ unique_key_recheck suppress_redundant_updates_trigger tsvector_update_trigger(_column)?""",
-    Trait.WRITES | Trait.DISCARDED | Trait.STANDBY_REJECTS: "nextval",
-    Trait.DISCARDED | Trait.STANDBY_REJECTS: "setval",
-    Trait.READS_SEQUENCE | Trait.DISCARDED | Trait.STANDBY_REJECTS: "currval lastval",
-    Trait.NOTIFIES | Trait.WRITES | Trait.DISCARDED | Trait.STANDBY_REJECTS: "pg_notify",
+    Trait.WRITES | Trait.STANDBY_REJECTS: "nextval",
+    Trait.STANDBY_REJECTS: "setval pg_export_snapshot",  # a standby would export its own snapshot
+    Trait.READS_SEQUENCE | Trait.STANDBY_REJECTS: "currval lastval",
+    Trait.NOTIFIES | Trait.WRITES | Trait.STANDBY_REJECTS: "pg_notify",
     Trait.SETS_STATE | Trait.WRITES | Trait.ON_STANDBY: "set_config",
     Trait.SETS_STATE: "setseed",
     Trait.SHOWS_PROTOCOL: "statement_timestamp pg_cursor pg_stat_get_activity",
-    Trait.SETS_STATE | Trait.LOCKS | Trait.DISCARDED: """
+    Trait.SETS_STATE | Trait.LOCKS: """
         pg_advisory_lock pg_advisory_lock_shared pg_try_advisory_lock pg_try_advisory_lock_shared pg_advisory_unlock
         pg_advisory_unlock_shared pg_advisory_unlock_all""",
-    Trait.LOCKS | Trait.DISCARDED: """
+    Trait.LOCKS: """
         pg_advisory_xact_lock pg_advisory_xact_lock_shared pg_try_advisory_xact_lock
         pg_try_advisory_xact_lock_shared""",
     Trait.RUNS_QUERY: """
         ts_stat ts_rewrite query_to_xml query_to_xml_and_xmlschema table_to_xml table_to_xml_and_xmlschema schema_to_xml
         schema_to_xml_and_xmlschema database_to_xml database_to_xml_and_xmlschema""",
-    Trait.NOT_REPEATABLE | Trait.NOT_DISCARDED: ".*_to_xml.*",
     # A transaction ID can match by chance, but in another epoch.
     Trait.NOT_REPEATABLE | Trait.STANDBY_REJECTS: "txid_current pg_current_xact_id",
-    Trait.NOT_REPEATABLE: "txid_current_if_assigned pg_current_xact_id_if_assigned",
-    Trait.STANDBY_REJECTS: "pg_export_snapshot",  # it exports its own snapshot
-    Trait.NOT_DISCARDED: ".*validator.* .*_in pg_input.* pg_get_.*(def|expr) ts_(lexize|parse|debug|token).*",
+    Trait.NOT_REPEATABLE: "txid_current_if_assigned pg_current_xact_id_if_assigned .*_to_xml.*",
     Trait.ON_STANDBY: """
         extract in_range overlaps date_(add|subtract) jsonb?_[a-z_]+ xml_is_well_formed ts_(debug|parse|token_type)
         get_current_ts_config lo_(open|close|get|lseek(64)?|tell(64)?) loread current_(database|schemas?|user)

@@ -120,4 +120,4 @@ def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
 
 def has_proxy_mark(sql: str) -> bool:
     """Return whether a statement has the comment with which a proxy marks its own. A client can imitate it."""
-    return re.match(r"\s*+\w++ /\* holdfast(?: \*/|: reuse\b)", sql) is not None
+    return re.match(r"\s*+\w++ /\* holdfast \*/", sql) is not None

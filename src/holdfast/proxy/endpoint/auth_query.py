@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import structlog
 
@@ -63,13 +63,6 @@ class LookupSource(Enum):
     STANDBY = auto()
     """An agent whose server may lack the latest changes."""
     CACHE = auto()
-
-
-class LookupResult(NamedTuple):
-    """The origin of a user's credentials, and the `RoleLookup.login_version` if an agent has answered."""
-
-    source: LookupSource
-    login_version: str | None = None
 
 
 class ConnectionProvider(Protocol):
@@ -152,12 +145,12 @@ class AuthQueryRunner:
     async def close(self) -> None:
         await cancel_and_wait(*(task for _, task in self._confirmations.values()))
 
-    async def refresh_user(self, name: str, login_steps: LoginSteps, *, uses_cache: bool = True) -> LookupResult:
+    async def refresh_user(self, name: str, login_steps: LoginSteps, *, uses_cache: bool = True) -> LookupSource:
         """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
         while True:
-            result = await self._refresh_user(name, login_steps, uses_cache)
-            if uses_cache or result.source is not LookupSource.CACHE:
-                return result
+            source = await self._refresh_user(name, login_steps, uses_cache)
+            if uses_cache or source is not LookupSource.CACHE:
+                return source
 
     async def refresh_from(self, target: ServerTarget, name: str, since_s: float, timeout_ms: int) -> bool:
         """Update a user's credentials with an answer of one server's agent from after ``since_s``, if it gives one."""
@@ -195,21 +188,21 @@ class AuthQueryRunner:
             with suppress(ConfigurationError):  # logged by `_run_query`
                 users.update_queried_user(name, role.secret, valid_until_s, role.access)
 
-    async def _refresh_user(self, name: str, login_steps: LoginSteps, uses_cache: bool) -> LookupResult:
+    async def _refresh_user(self, name: str, login_steps: LoginSteps, uses_cache: bool) -> LookupSource:
         """Run or join a query. One that another login has started may fall back to the cache in any case."""
         users = self._endpoint.users
         proxy = self._endpoint.settings.proxy
         if not self.is_enabled:
             users.clear_cache()
-            return LookupResult(LookupSource.CURRENT)
+            return LookupSource.CURRENT
         routing = self._endpoint.routing
         users.seed_mock_auth(proxy.auth_user or "", routing.auth_token)
         can_query = self._endpoint.can_serve() and not self._endpoint.databases.is_switching
         can_ask = can_query if routing.auth_token is None else routing.get_primary() is not None
         if name in users:
-            return LookupResult(LookupSource.CURRENT)
+            return LookupSource.CURRENT
         if uses_cache and self._is_cached(name) and not can_ask:
-            return LookupResult(LookupSource.CACHE)
+            return LookupSource.CACHE
         query = self._unsent.get(name)
         if query is None:
             query = self._unsent[name] = _PendingAuthQuery()
@@ -223,13 +216,11 @@ class AuthQueryRunner:
                 self._mark_sent(name, query)
                 self._abandon(query)
         await login_steps.wait()  # one result may wake many logins
-        role = query.role
-        if role is None:
-            return LookupResult(query.source)
-        # An older answer may have arrived since. The server would not refuse its password, because the proxy
-        # logs in with the keys of another client, or reuses a connection.
-        self._store(name, role)
-        return LookupResult(query.source, role.login_version)
+        if query.role is not None:
+            # An older answer may have arrived since. The server would not refuse its password, because the proxy
+            # logs in with the keys of another client.
+            self._store(name, query.role)
+        return query.source
 
     def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""

@@ -181,7 +181,6 @@ class Endpoint:
             self,
             self.route_cache,
             self.admission.queue_timeout_ms,
-            self.catalog_versions.request,
             group,
         )
         self.throttle = Throttle(
@@ -195,7 +194,6 @@ class Endpoint:
             ),
         )
         self.throttle.get_timeouts = lambda: self.settings.timeouts
-        self.reclaimer.register_reuse(self.pools.reuse)
         self.auth_query = AuthQueryRunner(self)
         self.login_verifier = LoginVerifier(self, self.auth_query.agents)
         self.role_versions = RoleVersions(self)

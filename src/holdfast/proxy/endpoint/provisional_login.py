@@ -89,7 +89,7 @@ class ProvisionalLogin:
         timeout_ms = round(allowed_s * 1000)
         user = self.login.user
         if endpoint.routing.auth_token is None:
-            is_refreshed = (await endpoint.auth_query.refresh_user(user, self.steps)).source is not LookupSource.CACHE
+            is_refreshed = await endpoint.auth_query.refresh_user(user, self.steps) is not LookupSource.CACHE
         else:
             asked_s = time.monotonic()
             is_refreshed = await endpoint.auth_query.refresh_from(target, user, self.began_s, timeout_ms)

@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary, WeakSet
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.proxy_peers import ConnectionShortage
 from holdfast.proxy.pool.pool import Pool
-from holdfast.proxy.pool.reuse import ConnectionReuse
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerFullError
 from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
@@ -46,16 +45,12 @@ class ConnectionReclaimer:
         self._ask_peers = ask_peers
         self._list_pools_with_clients = list_pools_with_clients
         self._pools: WeakKeyDictionary[Pool, _PoolState] = WeakKeyDictionary()
-        self._reuses: WeakSet[ConnectionReuse] = WeakSet()
         self._requests: dict[ConnectionShortage, asyncio.Task[bool]] = {}
         self._releases: set[asyncio.Task[bool]] = set()
         self._released_s = -math.inf
 
     def register(self, pool: Pool, server: ServerConnection) -> None:
         self._pools.setdefault(pool, _PoolState()).connections.add(server)
-
-    def register_reuse(self, reuse: ConnectionReuse) -> None:
-        self._reuses.add(reuse)
 
     def count_connections(self, pool: Pool) -> int:
         """Return the number of established connections that the pool will keep."""
@@ -106,9 +101,6 @@ class ConnectionReclaimer:
     async def release(self, shortage: ConnectionShortage) -> bool:
         """Give up the connections that can be spared. Return whether any were given up now or a moment ago."""
         interval_s = ProxyTimeouts.reclaim_idle_ms / 1000 / _IDLE_SAMPLES
-        for reuse in self._reuses:
-            if reuse.close_idle(lambda server: _select([server], shortage)):
-                self._released_s = time.monotonic()
         # Counted rather than timed, because a read-only port uses all its connections in turn.
         unused = {pool: len(_select(pool.idle, shortage)) for pool in self._pools}
         for _ in range(_IDLE_SAMPLES):

@@ -20,7 +20,6 @@ from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admission.sustained_conditions import PoolUtilization
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
-from holdfast.proxy.pool.reuse import ConnectionReuse, RequestVersion
 from holdfast.proxy.routing.route_cache import RouteCache
 from holdfast.system import pacing, schedule
 
@@ -52,13 +51,10 @@ class PoolManager:
         endpoint: PoolEndpoint,
         route_cache: RouteCache,
         queue_timeout_ms: Callable[[str], int],
-        request_version: RequestVersion,
         group: WorkerGroup | None = None,
     ) -> None:
         self.limits = limits
         """The configured limits. With several workers, the size in `Pool.limits` is this worker's current share."""
-        self.reuse = ConnectionReuse(endpoint, lambda: self.limits, request_version)
-        """The idle connections of session pooling."""
         self._group = group or WorkerGroup()
         self._endpoint = endpoint
         self._route_cache = route_cache
@@ -99,26 +95,22 @@ class PoolManager:
 
     def reroute(self) -> None:
         """Close the idle connections that a routing change invalidates, and serve waiters with the others."""
-        self.reuse.close_idle(lambda server: not self._endpoint.is_usable(server))
         for pool in self:
             pool.close_idle(lambda server: self._endpoint.get_drop_reason(server) is not None)
             pool.serve_waiters()
 
     def close_idle_on_primary(self) -> None:
         """Close idle connections to the primary, which would delay its shutdown in a switchover."""
-        self.reuse.close_idle(lambda server: True)
         for pool in self:
             pool.close_idle(lambda server: server.target.is_primary)
 
     def close_idle_in_database(self, database: str) -> None:
         """Close idle connections to a database, for a command that needs exclusive access to it."""
-        self.reuse.close_idle(lambda server: server.database == database)
         for pool in self:
             if pool.key.database == database:
                 pool.close_idle(lambda server: True)
 
     def close(self) -> None:
-        self.reuse.close_idle(lambda server: True)
         for pool in self:
             pool.close_idle(lambda server: True)
 

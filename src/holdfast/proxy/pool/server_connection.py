@@ -653,14 +653,6 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         await self.query(mark_own("rollback"))
         return None
 
-    async def reset_and_query(self, sql: str) -> list[list[bytes | None]]:
-        """Run ``DISCARD ALL`` and `query` in one round trip. Raises `ServerUnavailableError` if either fails."""
-        _, reset_report = await self._execute(m.query("DISCARD ALL") + m.query(sql))
-        rows, query_report = await self._read_result()
-        if (report := reset_report or query_report) is not None:
-            raise ServerNotReadyError(report.text)
-        return rows
-
     async def _execute(self, message: bytes) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
         """Send messages. Return the rows and the error, if any, up to the next ReadyForQuery."""
         self.write(message)

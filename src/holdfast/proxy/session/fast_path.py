@@ -190,8 +190,6 @@ class FastPath(QueuedSession):
 
     def _dispatch_client_data(self, data: bytes, now_s: float) -> None:
         self._stats.received_bytes += len(data)
-        if self._links.reuse_candidate is not None and not self._links.reuse_candidate.record_input(data, now_s):
-            self._links.reuse_candidate = None
         if self._phase == _OFF and self._check_fast_path_ready():
             self._set_phase(_FAST_READY, None)
         if self._phase == _FAST_READY and self._try_forward(data, now_s):

@@ -31,7 +31,6 @@ cdef class ServerLinks:
     cdef readonly ServerLink current
     cdef readonly object parked
     cdef PoolHandle _standby_handle
-    cdef public object reuse_candidate
     cdef public bint is_client_backlogged
     cdef public bint routes_reads
 

@@ -22,7 +22,6 @@ from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.registry import make_pool_key
-from holdfast.proxy.pool.reuse import ReuseCandidate
 from holdfast.proxy.pool.rollback import roll_back_and_release
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerRefusedError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
@@ -74,7 +73,7 @@ class ServerLinks:
 
     __slots__ = (
         *("_exchange", "_permits", "_standby_handle", "current", "endpoint", "is_client_backlogged", "login", "parked"),
-        *("_timer", "pool_key", "primary", "reuse_candidate", "routes_reads"),
+        *("_timer", "pool_key", "primary", "routes_reads"),
     )
 
     def __init__(
@@ -99,7 +98,6 @@ class ServerLinks:
         self.current = self.primary
         self.parked: ServerConnection | None = None
         self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
-        self.reuse_candidate: ReuseCandidate | None = None
         self.is_client_backlogged = False
         self.routes_reads = False
 
@@ -301,22 +299,6 @@ class ServerLinks:
         elif reason in (DetachReason.ABANDONED, DetachReason.SESSION_ENDED):
             self._permits.release(WorkEnd.ABANDONED)
         self._switch_to_class_pool()
-
-    def allow_reuse(self, candidate: ReuseCandidate, server: ServerConnection) -> None:
-        """Record the client's input, so that ``server`` may serve another client after this session."""
-        candidate.record_login(server)
-        self.reuse_candidate = candidate
-
-    def offer_for_reuse(self) -> None:
-        """Give up the connection of a client that is logging out, if it is idle and may serve another one."""
-        server = self.current.server
-        candidate = self.reuse_candidate
-        self.reuse_candidate = None
-        if server is None or candidate is None or self.is_client_backlogged or server.parked_statements is not None:
-            return
-        if self._exchange.replies.queue.is_idle and self._is_reusable():
-            self.current.server = None
-            self.endpoint.pools.reuse.offer(candidate, server)
 
     def _is_reusable(self) -> bool:
         """Return whether the state of the connection is known, and nothing is in transit in either direction."""

@@ -809,8 +809,6 @@ class Session:
             if queue.head is not None and not queue.is_copying_in and self.phase is Phase.TRACKING:
                 return Stall()  # PostgreSQL executes and answers everything that precedes it
             self._flush(outgoing)
-            if self.read_router is None and self.is_unblocked():  # routed input is not recorded
-                self.links.offer_for_reuse()
             self.terminate(None)
         elif isinstance(self._phase_data, m.ErrorReport):
             self._send_final_error()

@@ -13,7 +13,7 @@ from holdfast.features.monitoring.advisor import service
 from holdfast.features.monitoring.advisor.types import IndexProposal, SlowExecution
 from holdfast.features.monitoring.workload import service as workload
 from holdfast.features.monitoring.workload.rules import LimitViolation
-from holdfast.proxy.protocol import catalog_queries, reuse_rules
+from holdfast.proxy.protocol import catalog_queries
 from holdfast.proxy.protocol.inspection import mark_own
 from tests.support.agent.context import FakeAgent, fake, now_s, returning, running_all
 from tests.support.ha.builders import N1, N2
@@ -36,8 +36,6 @@ STOPPED = LimitViolation(SLOW, "background", "limit.statement", {}, 0, False)
             (N1, replace(STOPPED, session=replace(SLOW, query=query)), PROPOSAL, query.endswith("FROM t"))
             for query in (
                 mark_own(catalog_queries._DEFINITIONS_SQL),
-                reuse_rules.BACKEND_SQL,
-                reuse_rules.NAMES_SQL,
                 "SELECT /* holdfast: class=background */ * FROM t",
             )
         ),
