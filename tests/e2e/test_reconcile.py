@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +10,11 @@ import pytest
 
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.shared.test_lost import walsender
-from tests.support.cli.runner import assert_refused, holdfast
+from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster
 from tests.support.installations import version_id
+from tests.support.project_files import read_commands
 
 __all__ = ["policy_cluster"]
 pytestmark = [
@@ -140,22 +142,20 @@ async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
     assert nonzero(left["entries"]) == {"nothing to do": 2}
     assert nonzero(left["rows"]) == {"ignore": 1, "nothing to do": 1}
 
-    _check_database_ledger(policy_cluster)
+    await _check_exported_ledger(policy_cluster, tmp_path)
 
 
-def _check_database_ledger(cluster: LocalCluster) -> None:
-    """Use the database itself as the ledger, with one amount changed. A password in the DSN is rejected."""
-    query = "SELECT id, amount + (amount = 1)::int AS amount FROM payments"
-    options = ("--query", query, "--key", "id", "--compare", "amount", "--table", "app.public.payments", "--json")
-    where = ("--dir", cluster.layout.root)
-    with_password = cluster.write_dsn
-    password = with_password.split(":")[2].split("@")[0]
-    refused = holdfast("incident", "lost", "reconcile", *where, "--ledger", with_password, *options)
-    assert_refused(refused, "--ledger", "PGPASSFILE")
-    assert password not in refused.stderr
-    dsn = with_password.replace(f":{password}@", "@")
-    done = holdfast(
-        "incident", "lost", "reconcile", *where, "--ledger", dsn, *options, environment={"PGPASSWORD": password}
-    )
-    assert done.returncode == 1, done.stderr
-    assert nonzero(json.loads(done.stdout)["entries"]) == {"differs": 1, "nothing to do": 1}
+async def _check_exported_ledger(cluster: LocalCluster, directory: Path) -> None:
+    """Export a ledger with the manual's command. It has the cluster's own payments, with one amount changed."""
+    async with await connect(cluster.superuser_dsn(await current_leader(cluster), "app")) as connection:
+        await connection.execute(
+            "CREATE TABLE charges AS SELECT id AS reference, amount + (amount = 1)::int AS charged FROM payments;"
+            "ALTER TABLE charges OWNER TO app"
+        )
+    _, export = read_commands("runbooks/lost-transactions.md", "Step 4: Reconcile with a ledger")
+    environment = {"PATH": f"{cluster.file.postgresql.path}:{os.defpath}", "LEDGER_DSN": cluster.write_dsn}
+    exporting = await asyncio.create_subprocess_shell(export, cwd=directory, env=environment)
+    assert await exporting.wait() == 0
+    options = ("--key", "id=reference", "--compare", "amount=charged", "--null", r"\N")
+    result = match(cluster, "--ledger", directory / "charged.csv", *options)
+    assert nonzero(result["entries"]) == {"differs": 1, "nothing to do": 1}

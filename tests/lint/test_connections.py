@@ -21,7 +21,6 @@ ALLOWED = {
     "features/adopt/queries.py": "It uses the database postgres, before there is an agent.",
     "features/upgrade/importing/source.py": "It uses the operator's login, and reads parameters in database postgres.",
     "features/migrate/session.py": "It uses the operator's login.",
-    "features/incident/reconcile/ledger_query.py": "It uses the operator's login.",
     "features/migrate/scratch.py": "It connects to its copy.",
     "features/upgrade/queries.py": "It tests the login of the upgrade's subscriptions.",
 }

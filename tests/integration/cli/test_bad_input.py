@@ -166,10 +166,6 @@ def test_invalid_configuration_file_is_rejected(
     ("arguments", "fragments"),
     [
         (("--ledger", "l.csv"), ("Missing option", "--key")),
-        (("--ledger", "l.csv", "--key", "id", "--query", "SELECT 1"), ("--query is for a database",)),
-        (("--ledger", "service=x", "--key", "id"), ("add --query",)),
-        (("--ledger", "service=x", "--key", "id", "--query", "SELECT 1", "--format", "csv"), ("--format",)),
-        (("--ledger", "host=h password=hidden", "--key", "id", "--query", "SELECT 1"), ("PGPASSFILE",)),
         (("--ledger", "l.csv", "--key", "id="), ("--key 'id='", "COLUMN=LEDGER_COLUMN")),
         (("--ledger", "l.csv", "--key", "id", "--key", "id=x"), ("--key id", "given twice")),
         (("--ledger", "l.txt", "--key", "id"), ("--format csv",)),

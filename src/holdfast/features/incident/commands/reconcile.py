@@ -17,7 +17,7 @@ from holdfast.core.model.formatting import format_count, pluralize
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.features.incident.reconcile.matcher import ColumnPair
-    from holdfast.features.incident.reconcile.operations import ExternalLedger, ReconcileFinding, ReconcileResult
+    from holdfast.features.incident.reconcile.operations import ReconcileFinding, ReconcileResult
     from holdfast.features.incident.reconcile.rules import ReconcileAction
 
 _MAX_SHOWN = 20
@@ -50,8 +50,7 @@ accept_unverified_option = click.option(
 
 
 @click.command()
-@click.option("--ledger", required=True, metavar="FILE|DSN", help="CSV or JSON Lines file, - for stdin, or a DSN.")
-@click.option("--query", metavar="SQL", help="Query on the ledger database that returns one row per entry.")
+@click.option("--ledger", required=True, metavar="FILE", help="CSV or JSON Lines file, or - for stdin.")
 @click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="Table to compare with the ledger.")
 @click.option(
     "--key",
@@ -97,7 +96,6 @@ def reconcile(
     ctx: click.Context,
     *,
     ledger: str,
-    query: str | None,
     table: str | None,
     keys: tuple[str, ...],
     compared: tuple[str, ...],
@@ -115,11 +113,12 @@ def reconcile(
 ) -> None:
     """Compare lost rows with an external ledger, and classify them: re-apply, refund, review or ignore.
 
-    The ledger is a file, or a query on a database whose password comes from PGPASSFILE, PGPASSWORD or a service file.
+    If the ledger is in a database, export it to a CSV file with psql first.
     Each ledger entry and each lost row matches exactly one rule. Values are compared by type, not as text. Holdfast
     never runs the script that --sql writes. Exit with status 1 if action is needed or a node does not respond.
     """
     from holdfast.features.incident.lost.salvage.selection import Selection
+    from holdfast.features.incident.reconcile.ledger_file import FileLedger
     from holdfast.features.incident.reconcile.operations import ReconcileRequest
     from holdfast.features.incident.reconcile.operations import reconcile as reconcile_ledger
     from holdfast.features.incident.reconcile.script import write_script
@@ -133,7 +132,7 @@ def reconcile(
     if sql_file is None and choices != Selection():
         raise ConfigurationError("--include, --exclude and the --accept options change only the script: add --sql FILE")
     request = ReconcileRequest(
-        _open_ledger(ledger, query, kind, delimiter, null),
+        FileLedger(ledger, kind, delimiter, null),
         table,
         _parse_column_pairs("--key", keys),
         _parse_column_pairs("--compare", compared),
@@ -160,21 +159,6 @@ def reconcile(
         _print_result(result, request.ledger.name)
         _print_script_summary(result, sql_file, rolled_back)
     ctx.exit(EXIT_FAILED if result.unresolved_count or result.unreachable else 0)
-
-
-def _open_ledger(ledger: str, query: str | None, kind: str | None, delimiter: str | None, null: str) -> ExternalLedger:
-    from holdfast.features.incident.reconcile.ledger_file import FileLedger
-    from holdfast.features.incident.reconcile.ledger_query import QueryLedger, is_dsn
-
-    if not is_dsn(ledger):
-        if query is not None:
-            raise ConfigurationError("--query is for a database: --ledger names a file")
-        return FileLedger(ledger, kind, delimiter, null)
-    if query is None:
-        raise ConfigurationError("--ledger names a database: add --query, a SELECT that returns one row per entry")
-    if kind is not None or delimiter is not None:
-        raise ConfigurationError("--format and --delimiter are for a file: --ledger names a database")
-    return QueryLedger(ledger, query)
 
 
 def _parse_column_pairs(option: str, arguments: tuple[str, ...]) -> tuple[ColumnPair, ...]:

@@ -5,7 +5,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Protocol
 
 from holdfast.accounting.loss_proof import find_salvage_gaps
 from holdfast.accounting.lost_reports import drop_duplicate_reports, read_lost_reports
@@ -18,7 +17,7 @@ from holdfast.core.model.quoting import format_name
 from holdfast.core.model.region import RemoteRegion
 from holdfast.features.incident.lost.operations import SalvageCopy
 from holdfast.features.incident.reconcile import matcher
-from holdfast.features.incident.reconcile.ledger_file import ReadProgressCallback
+from holdfast.features.incident.reconcile.ledger_file import FileLedger
 from holdfast.features.incident.reconcile.lost_rows import (
     LostRowSource,
     LostTransactionRef,
@@ -37,24 +36,11 @@ MAX_LISTED = 1000
 _MAX_COLUMNS_SHOWN = 40
 
 
-class ExternalLedger(Protocol):
-    """Source of ledger entries."""
-
-    @property
-    def name(self) -> str:
-        """Name for messages."""
-
-    def read_entries(
-        self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
-    ) -> Iterator[matcher.LedgerEntry]:
-        """Yield all entries with the given columns. Raises `ConfigurationError`."""
-
-
 @dataclass(frozen=True, slots=True)
 class ReconcileRequest:
     """Reconciliation parameters. ``table`` may be None if only one table lost rows."""
 
-    ledger: ExternalLedger
+    ledger: FileLedger
     table: str | None
     keys: tuple[matcher.ColumnPair, ...]
     compared: tuple[matcher.ColumnPair, ...]
@@ -199,7 +185,7 @@ class _ReconcileRun:
     def __post_init__(self) -> None:
         self.rules = [""] * len(self.lost)
 
-    async def run(self, ledger: ExternalLedger, on_progress: ReconcileProgressCallback) -> None:
+    async def run(self, ledger: FileLedger, on_progress: ReconcileProgressCallback) -> None:
         reconciler = matcher.Reconciler(
             self.spec, self.lost, is_unique=self.result.is_unique, is_complete=not self.result.gaps
         )

@@ -6,7 +6,6 @@ import pytest
 
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.incident.reconcile.ledger_file import FileLedger
-from holdfast.features.incident.reconcile.ledger_query import QueryLedger, is_dsn
 from holdfast.features.incident.reconcile.seen_keys import SeenKeys
 
 Entries = list[tuple[str, dict[str, str | None]]]
@@ -76,27 +75,6 @@ def test_missing_file_and_invalid_delimiter_are_rejected(tmp_path: Path) -> None
         read(tmp_path / "none.csv")
     with pytest.raises(ConfigurationError, match="--delimiter"):
         FileLedger("l.csv", None, ";;", "")
-
-
-def test_connection_string_is_distinguished_from_file_name(tmp_path: Path) -> None:
-    odd = tmp_path / "a=b.csv"
-    odd.touch()
-    assert not is_dsn(str(odd))
-    assert not is_dsn("l.csv")
-    assert is_dsn("service=ledger")
-    assert is_dsn("postgres://somewhere/else")
-
-
-@pytest.mark.parametrize(
-    "dsn", ["postgresql://u:hidden@h/d", "host=h password=hidden", "postgresql://h/?password=hidden"]
-)
-def test_password_in_connection_string_is_rejected_and_not_echoed(dsn: str) -> None:
-    with pytest.raises(ConfigurationError, match="PGPASSFILE") as error:
-        QueryLedger(dsn, "SELECT 1")
-    assert "hidden" not in str(error.value)
-    with pytest.raises(ConfigurationError, match="not an existing file") as error:
-        QueryLedger("hidden=1", "SELECT 1")
-    assert "hidden" not in str(error.value)
 
 
 def test_seen_keys_detects_duplicates() -> None:
