@@ -9,6 +9,7 @@ from pydantic import Field, create_model
 from holdfast.core.model.compatibility import AddedIn
 from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, find_incompatibilities
 
+GROWTH_KEYS = ("grow_script", "grow_volumes")
 REVIEWED: dict[str, str] = {
     "agent GET /hot": "An older standby that gets no list of blocks prewarms nothing.",
     "key event_log_prefix": "It was the start of the key events, which is unchanged.",
@@ -18,6 +19,8 @@ REVIEWED: dict[str, str] = {
     "Policy.prewarm_mib_per_s": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "ProxySettings.proxy.server_sockets": "The same.",
+    **{f"{record}.hooks.{name}": "The same." for record in ("Declaration", "HostInventory") for name in GROWTH_KEYS},
+    "NodeSettings.hooks.grow_volumes": "The same.",
     "RoleLookup.login_version": "It is optional in 0.3.0, whose proxy reuses no connection without it.",
     "CatalogVersion.history": "The same.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",

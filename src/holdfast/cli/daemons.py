@@ -71,7 +71,7 @@ def _report_removed_settings(text: str) -> None:
     from holdfast.core.config.overrides import PREFIX
     from holdfast.core.config.removed_settings import describe_removed_settings
 
-    for section in ("timeouts", "proxy"):
+    for section in ("timeouts", "proxy", "hooks"):
         prefix = f"{PREFIX}{section.upper()}__"
         names = {name.removeprefix(prefix).lower() for name in os.environ if name.startswith(prefix)}
         names.update(tomllib.loads(text).get(section, ()))

@@ -463,7 +463,6 @@ _FAILOVER_TEMPLATES = {
     "throttle.ended": "found that {subject} no longer needs throttling",
     "response.started": "began the automatic action {action}: {message}",
     "response.ended": "ended the automatic action {action}",
-    "response.grown": "grew the volume {volume} to {size}",
     "response.stopped": "stopped a statement of {session}",
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "backup.done": "took the {type} backup {label} of {bytes} bytes in {duration_ms} ms",

@@ -1,8 +1,7 @@
-"""Requests to holdfast-helper.service, which performs the few actions for which the agent lacks the privileges."""
+"""Requests to holdfast-helper.service, which sets the firewall for an agent that lacks the privilege."""
 
 import asyncio
 import json
-import stat
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
@@ -14,25 +13,6 @@ from holdfast.system.waiting import Wait
 
 CONFIG_FILE: Final = Path("/etc/holdfast-helper/helper.toml")
 SOCKET_PATH: Final = Path("/run/holdfast-helper/socket")
-
-
-class CeilingError(HostEnvironmentError):
-    """A volume that may not become larger."""
-
-
-def require_fixed_path(mount_point: Path) -> None:
-    """Raise `HostEnvironmentError` unless only root can change what a path leads to. Blocks; also raises `OSError`.
-
-    The direct parent counts, because even a mount point can be renamed, from a mount namespace that lacks the mount.
-    """
-    for directory in reversed(mount_point.parents):
-        status = directory.lstat()
-        is_sticky = status.st_mode & stat.S_ISVTX and directory != mount_point.parent
-        if status.st_uid != 0 or (status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_sticky):
-            raise HostEnvironmentError(
-                f"{directory} is a link, or is writable by a user other than root: "
-                "bind-mount the volume below /mnt, and list that path in hooks.grow_volumes"
-            )
 
 
 def is_stopped() -> bool:
@@ -53,4 +33,4 @@ async def ask_helper(request: Mapping[str, object], timeout_s: float) -> None:
             f"holdfast-helper did not respond ({str(error) or 'timeout'}): run `systemctl status holdfast-helper`"
         ) from error
     if response["error"] is not None:
-        raise (CeilingError if response["is_at_ceiling"] else HostEnvironmentError)(response["error"])
+        raise HostEnvironmentError(response["error"])

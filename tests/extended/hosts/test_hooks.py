@@ -13,13 +13,11 @@ from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR, Volume, VolumeKind
 from tests.support.project_files import ROOT, read_commands
-from tests.support.volumes import GIB, build_fill_script, expect_release, private_mounts
+from tests.support.volumes import build_fill_script, expect_release, private_mounts
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 
 CHECK_LAYOUT, START_SNAPSHOT = read_commands("admin/capture.md", "Volume snapshots")
-CREATE_VOLUME, LIST_GROWTH = read_commands("admin/first-response.md", "Growing a volume")
-LOOP_DEVICES = "mknod /dev/loop-control c 10 237; for n in $(seq 0 63); do mknod -m 600 /dev/loop$n b 7 $n; done"
 POSTMASTER = f"$(head -n 1 {DATA_DIR}/postmaster.pid)"
 TIMEOUT_S = 120
 
@@ -33,13 +31,12 @@ def mounts() -> Iterator[None]:
 @pytest.fixture
 async def cluster(network: None, mounts: None) -> AsyncIterator[HostCluster]:
     hooks = {}
-    for page in ("capture", "isolation", "first-response"):
+    for page in ("capture", "isolation"):
         text = (ROOT / f"docs/admin/{page}.md").read_text()
         hooks.update(yaml.safe_load(re.findall(r"```yaml\n(.*?)```", text, re.DOTALL)[0])["hooks"])
-    volumes = dict.fromkeys(("n2", "n3"), Volume(VolumeKind.BTRFS, 2048))
+    volumes = dict.fromkeys(("n1", "n2", "n3"), Volume(VolumeKind.BTRFS, 2048))
     with ExitStack() as stack:
         async with host_cluster(progress=print, declaration={"hooks": hooks}, volumes=volumes, install=False) as made:
-            made.hosts["n1"].run(f"{LOOP_DEVICES}\n{CREATE_VOLUME}")
             stack.enter_context(expect_release(*(host.path(f"{VOLUME_DIR}.img") for host in made.hosts.values())))
             await made.install()
             yield made
@@ -112,20 +109,9 @@ async def check_sandbox(cluster: HostCluster, host: Host) -> None:
     assert await cluster.sql("TABLE t", host.name) == [(2,)]
 
 
-async def check_growth(cluster: HostCluster, host: Host) -> None:
-    for size_gib in (3, 4):
-        host.run(build_fill_script(VOLUME_DIR, 83))
-        await wait_for_success(host, f"test $(df -B1 --output=size {VOLUME_DIR} | tail -n 1) = {size_gib * GIB}")
+async def check_removal(host: Host) -> None:
     host.run(build_fill_script(VOLUME_DIR, 83))
-    await wait_for_event(cluster, "health.raised", code="volume_at_ceiling")
-    assert host.path(f"{VOLUME_DIR}.img").stat().st_size == 4 * GIB
     await wait_for_success(host, f'test -z "$(ls {DATA_DIR}.snapshots)"')
-    await expect_output(cluster, LIST_GROWTH, VOLUME_DIR)
-    await expect_output(cluster, "holdfast check now", "ceiling")
-    host.run(f"rm {VOLUME_DIR}/ballast.*; sync -f {VOLUME_DIR}")
-    await wait_for_event(cluster, "health.cleared", code="volume_at_ceiling")
-    cluster.hosts["n3"].run(f"systemctl stop holdfast-helper\n{build_fill_script(VOLUME_DIR, 83)}")
-    await wait_for_event(cluster, "health.raised", code="volume_not_grown")
 
 
 async def check_crash(cluster: HostCluster) -> None:
@@ -141,7 +127,7 @@ async def check_crash(cluster: HostCluster) -> None:
     assert first.detail["ok"] or "cluster was waiting" in str(first.detail["outcome"])
 
 
-async def test_failed_primary_is_isolated_and_preserved_and_its_volume_grows(cluster: HostCluster) -> None:
+async def test_failed_primary_is_isolated_and_preserved(cluster: HostCluster) -> None:
     host = cluster.hosts["n1"]
     check_privileges(host)
     assert "would create" in host.run(CHECK_LAYOUT)
@@ -154,4 +140,4 @@ async def test_failed_primary_is_isolated_and_preserved_and_its_volume_grows(clu
     await expect_output(cluster, "holdfast incident capture list", "n1")
     await check_sandbox(cluster, host)
     await check_crash(cluster)
-    await check_growth(cluster, host)
+    await check_removal(host)

@@ -4,7 +4,15 @@ from collections.abc import Iterable, Mapping
 from typing import Final, cast
 
 _AUTOPREWARM: Final = "use the ramp and PostgreSQL's autoprewarm; see `holdfast manual admin/overload`"
+_AUTOSCALING: Final = (
+    "volumes no longer grow; use the alert HoldfastDiskFilling or your provider's autoscaling; "
+    "see `holdfast manual admin/first-response`"
+)
 REMOVED_SETTINGS: Final = {
+    "helper.ceiling_bytes": _AUTOSCALING,
+    "helper.grow_script": _AUTOSCALING,
+    "hooks.grow_script": _AUTOSCALING,
+    "hooks.grow_volumes": _AUTOSCALING,
     "policy.prewarm_max_list_kib": _AUTOPREWARM,
     "policy.prewarm_mib_per_s": _AUTOPREWARM,
     "proxy.server_sockets": "the proxy finds the socket of a local server itself; see `holdfast manual admin/pooling`",

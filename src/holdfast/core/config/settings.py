@@ -395,7 +395,7 @@ class WebhookSettings(Section):
 
 
 class HookSettings(Section):
-    """``[hooks]``: notifications of this node's role changes, and the growth of its volumes."""
+    """``[hooks]``: notifications of this node's role changes."""
 
     on_role_change: tuple[str, ...] = Field((), repr=False)
     """Command to run when the node's role changes, and for the first role after the agent starts."""
@@ -407,8 +407,11 @@ class HookSettings(Section):
     """Number of attempts to obtain a 2xx response, and of runs of a command that times out."""
     retry_delay_s: float = Field(1.0, gt=0, le=600)
     """Delay after the first failed request; doubled each time."""
-    grow_volumes: tuple[Path, ...] = ()
-    """Mount points that holdfast-helper.service is asked to grow when they are 80 % full."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("hooks", values)
 
 
 @add_sections

@@ -233,8 +233,6 @@ class Timeouts(Extensible):
     """Interval between checks for a pending restart that was caused outside Holdfast."""
     firewall_renewal_interval_ms: ClassVar[int] = 10_000
     """Interval at which an isolated node installs its table again, since a restart of holdfast-helper removes it."""
-    grow_timeout_ms: ClassVar[int] = 600_000
-    """Time for the script that grows a volume. A provider's API can take minutes."""
     walsender_idle_timeout_ms: ClassVar[int] = 1500
     """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
     streaming.

@@ -1,39 +1,31 @@
-"""holdfast-helper.service, which runs as root and sets the firewall or grows a volume at the agent's request.
+"""holdfast-helper.service, which runs as root and sets the firewall at the agent's request.
 
-PostgreSQL has the agent's user, so no request is trusted. A request names no command, device, table or size: those
-come from a file of root's and from the kernel.
+PostgreSQL has the agent's user, so no request is trusted. A request names no command and no table: those
+come from a file of root's.
 """
 
 import asyncio
 import json
 import os
 import shutil
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import closing
-from pathlib import Path
 from typing import Final
 
-import psutil
 import structlog
-from pydantic import Field, TypeAdapter
+from pydantic import model_validator
 
 from holdfast.agent.fencing.firewall import FirewallRules, build_commands, name_table, replace_table
+from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.config.settings import ClusterName, IsolationSettings
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.validation import Section
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
-from holdfast.core.model.formatting import format_bytes
-from holdfast.core.model.volume_growth import needs_growth, plan_growth
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.system import helper_client
-from holdfast.system.commands import run_command
 from holdfast.system.files import write_if_changed
 
 log = structlog.get_logger(__name__)
 
-_FILE_SYSTEMS: Final = ("btrfs", "ext4", "xfs")
-"""These grow while they are mounted. Only root can mount them, so the name of their device can be trusted."""
 _MAX_ERROR_CHARACTERS: Final = 1000
 
 
@@ -44,20 +36,15 @@ class HelperSettings(Section):
     node: NodeName
     firewall_port: int | None = None
     """The only port that the agent may block."""
-    grow_script: Path = helper_client.CONFIG_FILE.with_name("grow")
-    ceiling_bytes: dict[str, int] = Field({})
-    """The largest size of each volume's device, by mount point."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("helper", values)
 
 
 class _FirewallRequest(Section):
     firewall: FirewallRules | None
-
-
-class _GrowthRequest(Section):
-    grow: str
-
-
-_REQUEST: Final = TypeAdapter[_FirewallRequest | _GrowthRequest](_FirewallRequest | _GrowthRequest)
 
 
 class Helper:
@@ -67,29 +54,22 @@ class Helper:
         self._read_settings = read_settings
         self._firewall_lock = asyncio.Lock()
         """Keeps the order of the requests, so that one that the agent has given up cannot undo a later one."""
-        self._volume_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer one request. A script runs to its end even if the agent exits."""
+        """Answer one request."""
         response: dict[str, object] = {"error": None}
         with closing(writer):
             try:
-                request = _REQUEST.validate_json(await reader.readline())
+                request = _FirewallRequest.model_validate_json(await reader.readline())
                 await self._execute(request, self._read_settings())
                 log.info("helper.done", request=request.model_dump_json())
             except (HoldfastError, OSError, ValueError) as error:
                 message = str(error)[:_MAX_ERROR_CHARACTERS]
                 log.warning("helper.failed", error=message)
-                response = {"error": message, "is_at_ceiling": isinstance(error, helper_client.CeilingError)}
+                response = {"error": message, "is_at_ceiling": False}  # an agent of 0.3.0 requires the key
             writer.write(json.dumps(response).encode() + b"\n")
 
-    async def _execute(self, request: _FirewallRequest | _GrowthRequest, settings: HelperSettings) -> None:
-        if isinstance(request, _GrowthRequest):
-            if request.grow not in settings.ceiling_bytes:
-                raise ConfigurationError(f"{request.grow} has no ceiling: add it to hooks.grow_volumes")
-            async with self._volume_locks[request.grow]:
-                await grow_volume(request.grow, settings.ceiling_bytes[request.grow], settings.grow_script)
-            return
+    async def _execute(self, request: _FirewallRequest, settings: HelperSettings) -> None:
         rules = request.firewall
         if rules is not None and rules.port != settings.firewall_port:
             raise ConfigurationError(
@@ -111,36 +91,3 @@ async def run_helper(read_settings: Callable[[], HelperSettings]) -> None:
     async with await asyncio.start_unix_server(Helper(read_settings).serve, helper_client.SOCKET_PATH) as server:
         shutil.chown(helper_client.SOCKET_PATH, "postgres")
         await server.serve_forever()
-
-
-async def grow_volume(mount_point: str, ceiling_bytes: int, script: Path) -> None:
-    """Enlarge a volume by one step if it needs that. Raises `HostEnvironmentError` and `OSError`."""
-    await asyncio.to_thread(helper_client.require_fixed_path, Path(mount_point))
-    mount = {entry.mountpoint: entry for entry in psutil.disk_partitions(all=True)}.get(mount_point)
-    if mount is None or mount.fstype not in _FILE_SYSTEMS:
-        raise HostEnvironmentError(f"{mount_point} is not a mount point of btrfs, ext4 or XFS")
-    before = await asyncio.to_thread(shutil.disk_usage, mount_point)
-    if not needs_growth(before.used, before.free):
-        return
-    device_bytes = await asyncio.to_thread(_read_device_bytes, mount.device)
-    if before.total > device_bytes:
-        raise HostEnvironmentError(f"the file system at {mount_point} has other devices besides {mount.device}")
-    at_ceiling = helper_client.CeilingError(f"it has reached its ceiling of {format_bytes(ceiling_bytes)}")
-    target_bytes = plan_growth(before.total, device_bytes, ceiling_bytes)
-    if target_bytes is None:
-        raise at_ceiling
-    command = [str(script), mount_point, mount.fstype, mount.device, str(target_bytes)]
-    outcome = await run_command(command, {}, Timeouts.grow_timeout_ms / 1000, Timeouts.kill_timeout_ms)
-    if not outcome.ok:
-        raise HostEnvironmentError(f"{script} failed: {outcome.message}")
-    after = await asyncio.to_thread(shutil.disk_usage, mount_point)
-    if after.total > before.total:
-        return
-    if device_bytes == ceiling_bytes:
-        raise at_ceiling
-    raise HostEnvironmentError(f"{script} exited with status 0, but the file system is no larger")
-
-
-def _read_device_bytes(device: str) -> int:
-    with open(device, "rb", buffering=0) as stream:
-        return stream.seek(0, os.SEEK_END)

@@ -27,8 +27,7 @@ GROUPS: Final = (
     replace(
         DISK_SPACE,
         rank=220,
-        codes="writes_restricted volume_at_ceiling volume_not_grown snapshot_not_removed snapshot_unavailable "
-        "helper_stopped",
+        codes="writes_restricted snapshot_not_removed snapshot_unavailable helper_stopped",
     ),
     CodeGroup(
         500,

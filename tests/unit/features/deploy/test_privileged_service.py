@@ -1,34 +1,26 @@
-"""The requests that the root service refuses, and the decisions about volumes."""
+"""The requests that the root service refuses, and the decisions about snapshots."""
 
 import asyncio
 import os
-import shutil
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 
-import psutil
 import pytest
 from click.testing import CliRunner
-from hypothesis import given
-from hypothesis import strategies as st
 
 from holdfast.core.config.settings import NodeSettings, parse_settings
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.core.model.volume_growth import plan_growth
 from holdfast.features.backup.commands.restore import restore
-from holdfast.features.deploy import privileged_service
+from holdfast.features.deploy.apply.parsing import parse_declaration
 from holdfast.features.deploy.privileged_service import Helper, HelperSettings
 from holdfast.features.incident.commands.snapshot import btrfs_snapshot
 from holdfast.features.monitoring.response.volumes import check_hooks
 from holdfast.postgres.snapshots import select_expired
 from holdfast.system import helper_client
-from holdfast.system.commands import CommandResult
 from tests.support.agent.firewall_probe import CONFIG, Agent
 
 RULES = {"port": 5432, "host": None, "investigator_addresses": ()}
 NOW = datetime(2027, 1, 2, 12, tzinfo=UTC)
-SIZES = st.integers(1, 2**44)
 
 
 @pytest.mark.parametrize(
@@ -37,9 +29,7 @@ SIZES = st.integers(1, 2**44)
         ({"firewall": {**RULES, "port": 22}}, "port 22 may not be blocked"),
         ({"firewall": {**RULES, "host": "fe80::1%1; list ruleset"}}, "should match pattern"),
         ({"firewall": {**RULES, "investigator_addresses": ["::1\n"]}}, "should match pattern"),
-        ({"grow": "/"}, "has no ceiling"),
-        ({"grow": "/proc"}, "not a mount point of btrfs"),
-        ({"grow": "/proc", "ceiling_bytes": 9}, "Extra inputs"),
+        ({"firewall": None, "table": "other"}, "Extra inputs"),
     ],
 )
 async def test_request_beyond_the_settings_is_refused(
@@ -50,71 +40,22 @@ async def test_request_beyond_the_settings_is_refused(
     monkeypatch.setattr(
         "holdfast.features.deploy.privileged_service.replace_table", None
     )  # a fault must not reach the kernel
-    settings = HelperSettings(cluster="main", node="n1", firewall_port=5432, ceiling_bytes={"/proc": 1})
+    settings = HelperSettings(cluster="main", node="n1", firewall_port=5432)
     async with await asyncio.start_unix_server(Helper(lambda: settings).serve, "socket"):
         with pytest.raises(HostEnvironmentError, match=message):
             await helper_client.ask_helper(body, 30)
 
 
-@pytest.mark.parametrize(
-    ("used_percent", "device_gib", "ceiling_gib", "script", "targets_gib", "error"),
-    [
-        (79, 2, 9, "grows", [], None),
-        (80, 2, 9, "grows", [3], None),
-        (80, 4, 4, "grows", [4], None),
-        (80, 1, 9, "grows", [], "other devices"),
-        (80, 5, 4, "grows", [], "ceiling"),
-        (80, 2, 2, "does nothing", [2], "ceiling"),
-        (80, 2, 9, "does nothing", [3], "no larger"),
-        (80, 2, 9, "fails", [3], "failed"),
-    ],
-)
-async def test_volume_grows_only_if_it_is_full_and_success_is_verified(
-    used_percent: int,
-    device_gib: int,
-    ceiling_gib: int,
-    script: str,
-    targets_gib: list[int],
-    error: str | None,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    usage = SimpleNamespace(total=2 << 30, used=used_percent, free=100 - used_percent)
-    commands = []
-
-    async def run_script(command: list[str], *arguments: object) -> CommandResult:
-        commands.append(command)
-        usage.total = int(command[-1]) if script == "grows" else usage.total
-        return CommandResult(script != "fails", "")
-
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "device").touch()
-    os.truncate("device", device_gib << 30)
-    monkeypatch.setattr(helper_client, "SOCKET_PATH", Path("socket"))
-    mount = SimpleNamespace(mountpoint="/volume", fstype="xfs", device="device")
-    monkeypatch.setattr(psutil, "disk_partitions", lambda all: [mount])
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(**vars(usage)))
-    monkeypatch.setattr(privileged_service, "run_command", run_script)
-    settings = HelperSettings(cluster="main", node="n1", ceiling_bytes={"/volume": ceiling_gib << 30})
-    async with await asyncio.start_unix_server(Helper(lambda: settings).serve, "socket"):
-        if error is None:
-            await helper_client.ask_helper({"grow": "/volume"}, 30)
-        else:
-            with pytest.raises(HostEnvironmentError, match=error) as refusal:
-                await helper_client.ask_helper({"grow": "/volume"}, 30)
-            assert isinstance(refusal.value, helper_client.CeilingError) == (error == "ceiling")
-    assert commands == [[str(settings.grow_script), "/volume", "xfs", "device", str(gib << 30)] for gib in targets_gib]
-
-
-@given(SIZES, SIZES, SIZES)
-def test_growth_never_shrinks_or_exceeds_the_ceiling_and_is_idempotent(size: int, device: int, ceiling: int) -> None:
-    target = plan_growth(size, device, ceiling)
-    if target is None:
-        assert device > ceiling
-    else:
-        assert device <= target <= ceiling
-        assert target > size or target == ceiling
-        assert plan_growth(size, target, ceiling) == target
+def test_files_of_the_previous_release_may_list_volumes_to_grow(tmp_path: Path) -> None:
+    helper = 'cluster = "main"\nnode = "n1"\ngrow_script = "/grow"\n[ceiling_bytes]\n"/srv" = 1\n'
+    assert parse_settings(helper, HelperSettings, "here") == HelperSettings(cluster="main", node="n1")
+    plain = CONFIG.format(directory=tmp_path)
+    agent = parse_settings(plain + '[hooks]\ngrow_volumes = ["/srv"]', NodeSettings, "here")
+    assert agent == parse_settings(plain, NodeSettings, "here")
+    warnings: list[str] = []
+    text = "hooks: {firewall: true, grow_script: lvm, grow_volumes: {/srv: {ceiling_gib: 1}}}"
+    assert parse_declaration(text, Path("cluster.yaml"), warnings.append).hooks.firewall
+    assert [warning.split()[0] for warning in warnings] == ["hooks.grow_script", "hooks.grow_volumes"]
 
 
 def test_three_snapshots_are_kept_unless_space_is_short() -> None:
@@ -152,7 +93,8 @@ def test_hooks_that_would_fail_are_reported_in_advance(tmp_path: Path, monkeypat
     monkeypatch.setattr(helper_client, "SOCKET_PATH", tmp_path / "socket")
     plain = CONFIG.format(directory=tmp_path).replace('data_dir = "/nowhere"', 'data_dir = "/proc/sys"')
     assert check_hooks(parse_settings(plain, NodeSettings, "here")) == []
-    hooks = '[hooks]\ngrow_volumes = ["/srv"]\n[capture]\nsnapshot_command = ["holdfast", "run", "btrfs-snapshot"]'
+    monkeypatch.setattr(helper_client, "CONFIG_FILE", tmp_path)
+    hooks = '[isolation]\nnftables = true\n[capture]\nsnapshot_command = ["holdfast", "run", "btrfs-snapshot"]'
     settings = parse_settings(plain + hooks, NodeSettings, "here")
     assert [finding.code for finding in check_hooks(settings)] == ["helper_stopped", "snapshot_unavailable"]
     helper_client.SOCKET_PATH.touch()

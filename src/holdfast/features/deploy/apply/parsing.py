@@ -6,13 +6,14 @@ Errors quote no line of the file, in which the operator may have put a password 
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import yaml
 from pydantic import ValidationError
 
+from holdfast.core.config.removed_settings import describe_removed_settings
 from holdfast.core.config.validation import format_validation_error
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.deploy.apply.rules import check_declaration
@@ -29,13 +30,14 @@ class _Pairs(list[tuple[str, Any]]):
     """The entries of a mapping, before the check for duplicate keys."""
 
 
-def load_declaration(path: Path) -> Declaration:
+def load_declaration(path: Path, warn: Callable[[str], None] = lambda message: None) -> Declaration:
     """Read a TOML file, or YAML or JSON by its suffix, and check it without a cluster.
 
-    Password files are not read, and need not exist yet. Raises `ConfigurationError`, which names the key.
+    Password files are not read, and need not exist yet. ``warn`` receives a message for each removed hook. Raises
+    `ConfigurationError`, which names the key.
     """
     try:
-        return parse_declaration(path.read_text(encoding="utf-8"), path)
+        return parse_declaration(path.read_text(encoding="utf-8"), path, warn)
     except UnicodeError:
         raise ConfigurationError(f"{path}: the file is not in UTF-8") from None
     except OSError as error:
@@ -44,7 +46,7 @@ def load_declaration(path: Path) -> Declaration:
         raise ConfigurationError(f"{path}: {error}") from None
 
 
-def parse_declaration(text: str, path: Path) -> Declaration:
+def parse_declaration(text: str, path: Path, warn: Callable[[str], None] = lambda message: None) -> Declaration:
     """Parse and check the text of the file ``path``. Raises `ConfigurationError`, which names the key."""
     try:
         document = _build_value(_parse(text, path.suffix.lower()), "")
@@ -59,6 +61,8 @@ def parse_declaration(text: str, path: Path) -> Declaration:
     for name, value in (declaration.parameters or {}).items():
         if value is not None:
             validate_parameters({name: value}, f"parameters.{name}")
+    for message in describe_removed_settings("hooks", document.get("hooks") or ()):
+        warn(message)
     declaration = _derive_members(declaration)
     check_declaration(declaration)
     return declaration
@@ -148,7 +152,6 @@ def _normalize(document: dict[str, Any], directory: Path) -> dict[str, Any]:
             _resolve_paths(role, directory, "password_file")
     _resolve_paths(sections, directory, "superuser_password_file", "standby_of", "vip_hook")
     _resolve_paths(sections.get("backup"), directory, "s3_key_file", "s3_ca_file")
-    _resolve_paths(sections.get("hooks"), directory, "grow_script")
     _resolve_paths(sections.get("certificates"), directory, "directory")
     return sections
 

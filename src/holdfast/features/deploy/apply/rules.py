@@ -56,8 +56,6 @@ def check_declaration(declaration: Declaration) -> None:
     _require_distinct("hba", map(normalize_rule, declaration.hba or ()))
     if declaration.vip_hook and not declaration.vip:
         raise ConfigurationError("vip_hook: there is no address to move: add vip")
-    if declaration.hooks.grow_script and not declaration.hooks.grow_volumes:
-        raise ConfigurationError("hooks.grow_script: there is no volume to grow: add hooks.grow_volumes")
     if declaration.certificates.directory and declaration.certificates.validity_days:
         raise ConfigurationError("certificates.validity_days: does not apply to supplied certificates: remove it")
     for name, role in declaration.roles.items():

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 
 from pydantic import AfterValidator, Field, model_validator
 
+from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.config.settings import ClusterName, InitdbOptions, ZoneName
 from holdfast.core.config.validation import DynamicSettings, PublicUrl
 from holdfast.core.model.cluster_state import NodeName, NodeOperation
@@ -111,13 +112,6 @@ class DeclaredCertificates(DynamicSettings):
     """The validity of those from the private CA. A change renews them all."""
 
 
-class DeclaredVolume(DynamicSettings):
-    """A volume that grows."""
-
-    ceiling_gib: int = Field(ge=1, le=2**30)
-    """The largest size of its device."""
-
-
 class DeclaredHooks(DynamicSettings):
     """The actions that every node takes on its host."""
 
@@ -125,10 +119,11 @@ class DeclaredHooks(DynamicSettings):
     """The kind of volume snapshot that precedes the repair of a node."""
     firewall: bool = False
     """True to block PostgreSQL's port on a former primary with nftables."""
-    grow_volumes: dict[MountPoint, DeclaredVolume] = Field({})
-    """The volumes that grow when they are 80 % full, by mount point."""
-    grow_script: Path | None = None
-    """The script that root runs for that; by default, one for loop devices. It is copied to the nodes."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("hooks", values)
 
 
 class DeclaredSystem(DynamicSettings):

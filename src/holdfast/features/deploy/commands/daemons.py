@@ -42,7 +42,7 @@ def vip(config: Path, check: bool) -> None:
 @click.command()
 @config_option
 def helper(config: Path) -> None:
-    """Run the service that sets the firewall and grows volumes for the agent.
+    """Run the service that sets the firewall for the agent.
 
     It runs as root, and does only what its file permits. `holdfast init` writes that from the key `hooks`.
     """

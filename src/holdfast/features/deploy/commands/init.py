@@ -114,7 +114,8 @@ def init(
     if file is not None:
         if given or add:
             raise click.UsageError(f"the file describes the whole cluster: omit {', '.join(given) or '--add'}.")
-        request = InitRequest(load_declaration(file), "file", created, new_address, allow_change)
+        declaration = load_declaration(file, lambda message: click.echo(f"WARNING: {message}", err=True))
+        request = InitRequest(declaration, "file", created, new_address, allow_change)
         if request.setup.hosts is None:
             raise click.UsageError(f"{file} has no hosts: see `holdfast manual admin/setup`.")
     elif allow_change:

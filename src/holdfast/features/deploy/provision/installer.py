@@ -377,7 +377,7 @@ class Installer:
 
     def _select_access(self, name: str) -> Access:
         if name.startswith("helper/"):
-            return Access("", "", 0o700 if name == "helper/grow" else 0o600)
+            return Access("", "", 0o600)
         if name == "vip/hook":
             return Access("", "holdfast-vip", 0o750)
         if name.startswith("systemd/") or name in ("vip/vip.toml", "vip/ca.crt"):

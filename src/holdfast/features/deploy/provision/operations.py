@@ -384,8 +384,6 @@ class _Planner:
             self._files.setdefault(f"{prefix}/vip/ca.crt", self._files[f"{prefix}/config/ca.crt"])
             if (hook := self._read_vip_hook()) is not None:
                 self._files[f"{prefix}/vip/hook"] = hook
-        if "helper" in services and inventory.hooks.grow_volumes:
-            self._update_grow_script(f"{prefix}/helper/grow")
         history = self._extend_history(host, prefix)
         for name, text in rendering.render_installer(inventory, host, services, history).items():
             self._files[f"{prefix}/{name}"] = text
@@ -428,18 +426,10 @@ class _Planner:
     def _read_vip_hook(self) -> str | None:
         if self._setup.vip_hook is None:  # an added host gets the script of the others
             return self._before.get(f"hosts/{self._previous.proxy_hosts[0].name}/vip/hook")
-        return _read_script(self._setup.vip_hook, "vip_hook")
-
-    def _update_grow_script(self, name: str) -> None:
-        if not self._is_addition:
-            path = self._setup.hooks.grow_script
-            text = rendering.read_default_grow_script() if path is None else _read_script(path, "hooks.grow_script")
-            self._merge(name, text, text)
-        elif name not in self._files:  # an added node gets the script of the others
-            first = f"hosts/{self._previous.list_names('node')[0]}/helper/grow"
-            self._files[name] = _read_script(self._plan.directory / first, "hooks.grow_script")
-            if first in self._generated:
-                self._generated[name] = self._generated[first]
+        try:
+            return self._setup.vip_hook.read_text()
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigurationError(f"vip_hook: could not read the file ({error}): name a script") from error
 
     def _extend_history(self, host: Host, prefix: str) -> dict[str, object]:
         """Return the revisions of a host's directory, and the digests of all versions of its files, oldest first."""
@@ -459,13 +449,6 @@ class _Planner:
             manifest["revisions"].append(secrets.token_hex(8))
             self._plan.changed_hosts.append(host)
         return {"revisions": manifest["revisions"], "digests": digests}
-
-
-def _read_script(path: Path, key: str) -> str:
-    try:
-        return path.read_text()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"{key}: could not read the file ({error}): name a script") from error
 
 
 def _list_warnings(plan: OutputPlan, request: InitRequest) -> Iterator[str]:

@@ -45,7 +45,7 @@ _TEMPLATES.filters["quote"] = shlex.quote
 def list_services(inventory: Inventory, host: Host, *, runs_etcd: bool) -> list[str]:
     """Return those of `SERVICES` that a host runs, in the order of their start."""
     services = ["etcd"] if runs_etcd else []
-    if host.kind == "node" and (inventory.hooks.firewall or inventory.hooks.grow_volumes):
+    if host.kind == "node" and inventory.hooks.firewall:
         services.append("helper")
     if host in inventory.voters:
         services.append("agent" if host.kind == "node" else "witness")
@@ -128,10 +128,6 @@ def render_unit(service: str) -> str:
     """Return the systemd unit of one of `SERVICES`, which is the same on every host."""
     template = "helper-unit.j2" if service == "helper" else "unit.j2"
     return _TEMPLATES.get_template(template).render(service=service)
-
-
-def read_default_grow_script() -> str:
-    return resources.files("holdfast.features.deploy.provision").joinpath("templates/grow.sh").read_text()
 
 
 def render_client_settings(inventory: Inventory, name: str) -> str:

@@ -85,7 +85,7 @@ def _plan_change(request: InitRequest, previous: Inventory | None) -> Inventory:
             "creation": "done" if request.is_created else creation,
             "vip": inventory.vip if is_addition else setup.vip,
             "has_vip_hook": inventory.has_vip_hook if is_addition else setup.vip_hook is not None,
-            "hooks": inventory.hooks if is_addition else setup.hooks.model_copy(update={"grow_script": None}),
+            "hooks": inventory.hooks if is_addition else setup.hooks,
             "system": inventory.system if is_addition else setup.system,
             "backup": inventory.backup if is_addition else plan_backup(backup),
             "certificate_validity_days": setup.certificates.validity_days or inventory.certificate_validity_days,

@@ -125,7 +125,6 @@ class Inventory(Section):
     """Their files are kept, so that a removal which the cluster refuses can be undone."""
     certificate_validity_days: int | float = CERTIFICATE_VALIDITY_DAYS
     hooks: DeclaredHooks = DeclaredHooks()
-    """Without the path of the script, of which the nodes' directories have copies."""
     system: Annotated[DeclaredSystem, AddedIn("0.4.0")] = DeclaredSystem()
 
     @property

@@ -66,7 +66,6 @@ def test_yaml_scalars_keep_their_meaning(tmp_path: Path) -> None:
         ("parameters: {synchronous_commit: off}", "parameters.synchronous_commit"),
         ("parameters: {search_path: [a]}", "parameters.search_path"),
         ("vip_hook: move", "vip_hook: "),
-        ("hooks: {grow_script: grow}", "hooks.grow_script: "),
         ("certificates: {directory: own, validity_days: 9}", "certificates.validity_days: "),
         ("roles: {a: {generate_password: true}}", "roles.a.generate_password: "),
         ("databases: {postgres: {connection_limit: 0}}", "databases.postgres"),

@@ -294,28 +294,15 @@ def test_hook_is_executable_and_its_change_needs_no_restart(machine: Machine, tm
     assert '\nhook = "/etc/holdfast-vip/hook"\n' in installed.with_name("vip.toml").read_text()
 
 
-def test_hooks_are_added_and_removed_without_a_restart_of_postgresql(machine: Machine, tmp_path: Path) -> None:
+def test_hooks_are_added_and_removed_without_a_restart_of_postgresql(machine: Machine) -> None:
     machine.install()
     plain = read_tree(machine.config)
-    (tmp_path / "lvm").write_text("#!/bin/sh\n")
-    growth = {"grow_volumes": {"/srv": {"ceiling_gib": 1}}, "grow_script": "lvm"}
-    run_init(machine.directory, hooks={"snapshot": "btrfs", "firewall": True, **growth})
+    run_init(machine.directory, hooks={"snapshot": "btrfs", "firewall": True})
     assert "start holdfast-helper" in machine.install(restart=True).changes
     assert machine.restarts == ["agent"]
-    script = machine.root / "etc/holdfast-helper/grow"
-    assert (script.read_text(), script.stat().st_mode & 0o777) == ("#!/bin/sh\n", 0o700)
     run_init(machine.directory)
     assert "disable --now holdfast-helper" in machine.install().warnings[0]
     assert read_tree(machine.config) == plain
-
-
-def test_edit_of_the_growth_script_is_kept(machine: Machine) -> None:
-    hooks = {"grow_volumes": {"/srv": {"ceiling_gib": 1}}}
-    run_init(machine.directory, hooks=hooks)
-    edit(machine.directory / "hosts/n1/helper/grow", "    enlarge_device\n", "    enlarge-my-device\n")
-    run_init(machine.directory, hooks=hooks)
-    machine.install()
-    assert "enlarge-my-device" in (machine.root / "etc/holdfast-helper/grow").read_text()
 
 
 def test_correction_is_refused_by_a_host_with_data_and_can_be_taken_back(machine: Machine) -> None:

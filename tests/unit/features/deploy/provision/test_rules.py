@@ -118,7 +118,7 @@ def test_each_change_is_described_once(keys: dict[str, Any], facts: list[str]) -
             {"n1": "helper agent vip proxy", "w": "witness", "s": "proxy"},
         ),
         (
-            {"hosts": MIXED | PROXIES, "vip": "10.0.0.9", "hooks": {"grow_volumes": {"/srv": {"ceiling_gib": 1}}}},
+            {"hosts": MIXED | PROXIES, "vip": "10.0.0.9", "hooks": {"firewall": True}},
             {"n1": "helper agent", "p1": "vip proxy", "s": "proxy"},
         ),
     ],

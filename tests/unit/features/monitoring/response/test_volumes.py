@@ -1,4 +1,4 @@
-"""The growth of volumes and the removal of snapshots."""
+"""The removal of snapshots."""
 
 import asyncio
 import shutil
@@ -10,11 +10,8 @@ import pytest
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.features.monitoring.response import volumes
 from holdfast.postgres import snapshots
-from holdfast.system.helper_client import CeilingError
 from tests.support.agent.context import FakeAgent, fake, now_s, returning, running_all
 from tests.support.simulated_time import in_simulated_time
-
-MOUNT_POINT = Path("/data")
 
 
 @pytest.fixture
@@ -26,48 +23,6 @@ def usage(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(volumes, "check_hooks", lambda settings: [])
     monkeypatch.setattr(snapshots, "list_snapshots", lambda directory: [])
     return usage
-
-
-@pytest.mark.parametrize(
-    ("result", "disabled", "requests_s", "codes"),
-    [
-        (None, None, [2], []),
-        (None, "disk-exhaustion", [], []),
-        (CeilingError(), None, [2, 62], ["volume_at_ceiling"]),
-        (HostEnvironmentError(), None, [2, 62], ["volume_not_grown"]),
-        (OSError(), None, [2, 62], ["volume_not_grown"]),
-    ],
-)
-@in_simulated_time
-async def test_full_volume_grows_or_is_reported_and_tried_each_minute(
-    monkeypatch: pytest.MonkeyPatch,
-    usage: Any,
-    result: Exception | None,
-    disabled: str | None,
-    requests_s: list[int],
-    codes: list[str],
-) -> None:
-    requests: list[int] = []
-
-    def grow(request: dict[str, str], timeout_s: float) -> Exception | None:
-        requests.append(round(now_s()))
-        if result is None and request == {"grow": "/data"}:
-            usage.free, usage.total = 120, 200
-        return result
-
-    monkeypatch.setattr(volumes, "ask_helper", returning(grow))
-    agent = FakeAgent()
-    agent.policy = agent.policy.with_changes({"first_response_disabled": disabled})
-    hooks = agent.settings.hooks.model_copy(update={"grow_volumes": {MOUNT_POINT: "1TB"}})
-    agent.settings = agent.settings.model_copy(update={"hooks": hooks})
-    maintenance = volumes.VolumeMaintenance(agent)
-    async with running_all(maintenance.run()):
-        await asyncio.sleep(65)
-        assert (requests, [finding.code for finding in maintenance.findings.values()]) == (requests_s, codes)
-        assert agent.list_events("response.grown") == [{"volume": "/data", "size": "200 B"}] * (requests == [2])
-        usage.used = 10
-        await asyncio.sleep(2)
-        assert maintenance.findings == {}
 
 
 @in_simulated_time
