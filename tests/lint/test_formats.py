@@ -23,6 +23,7 @@ REVIEWED: dict[str, str] = {
     "NodeSettings.hooks.grow_volumes": "The same.",
     "RoleLookup.login_version": "It is optional in 0.3.0, whose proxy reuses no connection without it.",
     "CatalogVersion.history": "The same.",
+    "ImportState": "Only the import read it. Its procedure is still listed, with a hint.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",
     "InterruptedCommits.tokens.*": "Only the command that reads the reports assigned possibly_interrupted.",
@@ -30,7 +31,7 @@ REVIEWED: dict[str, str] = {
 }
 """Reported changes that are compatible or announced, each with the reason. A release empties this."""
 
-REMOVED_WORKERS = ("worker ConsistencyReader ",)
+REMOVED_WORKERS = ("worker ConsistencyReader ", "worker Importer ", "worker FactReader read_statement_texts")
 """Workers that served only a command whose removal the changelog announces. A release empties this."""
 
 RULES = {"strict", "fixed", "report", "file"}
