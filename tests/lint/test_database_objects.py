@@ -22,7 +22,7 @@ CREATORS = {
     "features/migrate/": "holdfast migrate",
     "features/upgrade/": "holdfast upgrade major",
     "features/deploy/apply/": "holdfast apply",
-    "features/monitoring/statements/queries.py": "the text of a hint",
+    "features/monitoring/pg_stat_statements.py": "the text of a hint",
     "features/incident/lost/salvage/": "SQLite, and a script that the operator runs",
     "features/incident/reconcile/seen_keys.py": "SQLite",
     "postgres/bootstrap.py": "database postgres of a new cluster",

@@ -21,6 +21,8 @@ REVIEWED: dict[str, str] = {
     "ProxySettings.proxy.server_sockets": "The same.",
     **{f"{record}.hooks.{name}": "The same." for record in ("Declaration", "HostInventory") for name in GROWTH_KEYS},
     "NodeSettings.hooks.grow_volumes": "The same.",
+    "ClusterStatements": "Only `traffic queries` and the console read it, and they report a node that lacks it.",
+    **{f"agent GET /statements{part}": "The same." for part in ("", " response", "?ids", "?limit", "?order")},
     "RoleLookup.login_version": "It is optional in 0.3.0, whose proxy reuses no connection without it.",
     "CatalogVersion.history": "The same.",
     "ImportState": "Only the import read it. Its procedure is still listed, with a hint.",

@@ -32,7 +32,7 @@ CREATE EXTENSION pg_stat_statements; END IF; END $$;
 SELECT 'installed ' || extname FROM pg_extension;
 """
 _STATEMENT_STATISTICS = """
-# For `holdfast traffic queries`. Utility statements are not tracked, because their text can contain passwords.
+# For `holdfast check tuning`. Utility statements are not tracked, because their text can contain passwords.
 shared_preload_libraries = 'pg_stat_statements'
 pg_stat_statements.track_utility = off
 """

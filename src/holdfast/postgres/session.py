@@ -45,7 +45,7 @@ DATABASE = "postgres"
 DEFAULT_DEADLINE = -1.0
 """Sentinel for the session's default timeout."""
 UNTRACKED = {"pg_stat_statements.track": "none"}
-"""Setting that keeps the statements of a superuser's session out of `holdfast traffic queries`."""
+"""Setting that keeps the statements of a superuser's session out of pg_stat_statements."""
 UNLOGGED = {"log_statement": "none"}
 """Setting for a session with periodic statements, which would bury those of the applications."""
 SUPERUSER_SETTINGS = {

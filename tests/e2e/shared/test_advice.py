@@ -1,8 +1,7 @@
-"""`holdfast traffic queries` and `holdfast check tuning` on a cluster, with clients that use the proxy."""
+"""`holdfast check tuning` on a cluster, with clients that use the proxy."""
 
 import asyncio
 import json
-import time
 
 import psycopg
 import pytest
@@ -11,42 +10,11 @@ from psycopg.conninfo import make_conninfo
 from holdfast.api.requests import send_request
 from holdfast.features.monitoring.advisor.advice import advise
 from holdfast.features.monitoring.advisor.facts import Check
-from holdfast.features.monitoring.statements.operations import read_statements
-from holdfast.features.monitoring.statements.types import StatementOrder
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
-from tests.support.e2e.fixtures import TIMEOUT_S, connect, wait_for_events
+from tests.support.e2e.fixtures import connect, wait_for_events
 
 pytestmark = pytest.mark.live
-
-
-async def test_queries_adds_up_all_nodes_and_omits_own_statements(cluster: LocalCluster) -> None:
-    for count, node in enumerate(cluster.nodes, 1):
-        async with await connect(cluster.superuser_dsn(node, "postgres")) as connection:
-            await connection.execute("SET pg_stat_statements.track = none; SELECT pg_stat_statements_reset()")
-            await connection.execute("RESET pg_stat_statements.track")
-            for _ in range(count):
-                await connection.execute('SELECT 1 AS "\x1b[2J"')
-            for _ in range(2 * (count == 1)):  # on this node, it displaces the first statement
-                await connection.execute("SELECT 1, 2")
-    for dsn in (cluster.write_dsn, cluster.read_dsn):
-        async with await connect(dsn) as connection:
-            await connection.execute("SET work_mem = '5MB'")
-            await connection.execute("SELECT 1, 2, 3")
-    async with await connect(cluster.write_dsn) as connection:
-        await connection.execute("CREATE TABLE written (id int)")
-        await connection.execute("INSERT INTO written VALUES (1)")
-    expected = {'SELECT $1 AS "\x1b[2J"', "SELECT $1, $2", "SELECT $1, $2, $3", "INSERT INTO written VALUES ($1)"}
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:  # an agent may still answer from its previous reading
-        texts = {s.text for s in (await read_statements(cluster, limit=100)).top}
-        top = [(s.calls, s.nodes) for s in (await read_statements(cluster, StatementOrder.CALLS, 1)).top]
-        if (texts, top) == (expected, [(6, tuple(sorted(cluster.nodes)))]):
-            break
-        assert time.monotonic() < deadline, (texts, top)
-        await asyncio.sleep(0.2)
-    done = await asyncio.to_thread(runner.holdfast, "traffic", "queries", "--dir", cluster.layout.root)
-    assert (done.returncode, 'AS "\\u001b[2J"' in done.stdout) == (0, True), done.stdout + done.stderr
 
 
 @pytest.mark.extended

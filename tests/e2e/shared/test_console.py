@@ -1,6 +1,5 @@
 """The web console in a browser, against a cluster with traffic."""
 
-import asyncio
 import re
 
 import psycopg
@@ -144,9 +143,8 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
         await wait_for_events(cluster, lambda events: has_client_impact(events, epoch))
         await console.open_tab("Sessions and queries")
         async with await connect(await cluster.direct_dsn(new)) as client:
-            async with asyncio.timeout(TIMEOUT_S):
-                while HOSTILE not in await page.locator("#queries").inner_text():
-                    await client.execute(f'SELECT pg_sleep(1) AS "{HOSTILE}", 1 AS "{"w" * 60}"'.encode())
+            await client.execute(f'BEGIN; SELECT 1 AS "{HOSTILE}", 1 AS "{"w" * 60}"'.encode())
+            await expect(page.locator("#sessions")).to_contain_text(HOSTILE, timeout=1000 * TIMEOUT_S)
         await console.open_tab("Incidents")
         async with page.expect_popup() as popup:
             await page.get_by_role("button", name=f"Open report {epoch}").click()

@@ -10,7 +10,7 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.features.monitoring.statements.queries import find_extension
+from holdfast.features.monitoring.pg_stat_statements import find_extension
 from holdfast.postgres import owner_login
 from holdfast.postgres.admin import connect_admin, new_admin_session
 from holdfast.postgres.explain import PlanUnavailableError, make_plan

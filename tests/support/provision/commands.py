@@ -35,7 +35,6 @@ ROUTINE = (
     ("check tuning", r"no problem was found|total: (?!.*(error|warning))"),
     ("traffic activity --at 03:10", "Activity from"),
     ("! traffic cancel pg-prod-01:1:0123456789ab --yes", "has ended or changed"),
-    ("traffic queries", "recently slower"),
     ("check index list", ""),
     ("! check index migration 0123456789abcdef", "no index is suggested"),
     ("cluster procedure list", "no procedure is unfinished"),

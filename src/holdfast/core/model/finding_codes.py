@@ -190,7 +190,7 @@ GROUPS: Final = (
         "io_saturated",
         Area.NOW,
         "runbooks/disk-exhaustion.md",
-        "Tune the busiest query, or raise the volume's IOPS limit. `holdfast traffic queries` ranks the queries.",
+        "Tune the busiest query, or raise the volume's IOPS limit. `holdfast traffic activity` ranks the queries.",
         is_symptom=True,
     ),
     CodeGroup(
@@ -198,7 +198,7 @@ GROUPS: Final = (
         "cpu_saturated",
         Area.NOW,
         "runbooks/high-latency.md",
-        "Tune the busiest query, limit its traffic class, or add CPUs. `holdfast traffic queries` ranks the queries.",
+        "Tune the busiest query, limit its traffic class, or add CPUs. `holdfast traffic activity` ranks the queries.",
         is_symptom=True,
     ),
     CodeGroup(

@@ -20,8 +20,7 @@ from holdfast.core.model.event import Event
 from holdfast.features.console.etcd_members import read_etcd_members
 from holdfast.features.console.sessions import LatestSessions
 from holdfast.features.incident.operations import read_incident_log, render_report
-from holdfast.features.monitoring.operations import read_activity, read_statements
-from holdfast.features.monitoring.types import StatementOrder
+from holdfast.features.monitoring.operations import read_activity
 from holdfast.features.slo.operations import read_slo_report
 
 MAX_ROWS: Final = 10
@@ -48,10 +47,6 @@ def _summarize_proxy(response: ProxyResponse) -> dict[str, Any]:
 async def _read_readiness(cluster: ClusterClient) -> object:
     forecast, slots = await asyncio.gather(forecast_failover(cluster), list_slots_at_risk(cluster))
     return forecast.to_dict() | {"slots_not_ready": slots}
-
-
-async def _read_queries(cluster: ClusterClient) -> object:
-    return asdict(await read_statements(cluster, order=StatementOrder.TOTAL_TIME, limit=MAX_ROWS))
 
 
 async def _read_findings(cluster: ClusterClient) -> object:
@@ -117,7 +112,6 @@ SECTIONS: Final[Mapping[str, Section]] = {
     "traffic": Section(_read_traffic),
     "etcd": Section(read_etcd_members),
     "readiness": Section(_read_readiness),
-    "queries": Section(_read_queries),
     "findings": Section(_read_findings),
     "slo": Section(_read_slo),
     "incidents": Section(_read_incidents),

@@ -31,7 +31,6 @@ CONSOLE_INTERVALS_S = {
     "readiness": 3,
     "etcd": 5,
     "findings": 5,
-    "queries": 10,
     "slo": 10,
     "incidents": 10,
 }

@@ -10,7 +10,7 @@ GROUPS: Final = (
         "long_query identical_queries full_scan",
         Area.NOW,
         "runbooks/findings.md",
-        "Find the statements with `holdfast traffic queries`, and examine them with EXPLAIN.",
+        "Find the statements with `holdfast traffic activity`, and examine them with EXPLAIN.",
     ),
     CodeGroup(
         2500,

@@ -1,4 +1,4 @@
-"""Checks of the service, the setup and the tuning; activity and statement statistics; alert rules."""
+"""Checks of the service, the setup and the tuning; activity and statistics; alert rules."""
 
 from holdfast.core.features import CommandTable
 
@@ -13,6 +13,5 @@ COMMANDS = CommandTable(
         "cluster monitoring": "holdfast.features.monitoring.commands.export:monitoring",
         "traffic activity": "holdfast.features.monitoring.commands.activity:activity",
         "traffic cancel": "holdfast.features.monitoring.commands.activity:cancel",
-        "traffic queries": "holdfast.features.monitoring.commands.queries:queries",
     },
 )

@@ -6,7 +6,6 @@ from holdfast.features.monitoring.activity import service as activity
 from holdfast.features.monitoring.advisor.service import IndexAdvisor
 from holdfast.features.monitoring.checks import service as checks
 from holdfast.features.monitoring.checks.collector import SECTIONS
-from holdfast.features.monitoring.statements import service as statements
 from holdfast.features.monitoring.statistics.service import StatisticsService
 from holdfast.features.monitoring.workload.service import ClassLimitEnforcer
 
@@ -20,17 +19,15 @@ def install(process: BackgroundAssembly) -> None:
         context, instance, process.token, lambda: context.role.is_unused, process.get_topology, advisor.on_sample
     )
     statistics = StatisticsService(instance, history.sampler, history.add_lag)
-    monitor = statements.StatementMonitor(instance)
     collector = LocalCollector(context.settings, SECTIONS)
     scheduler = checks.CheckScheduler(
         context, process.get_topology, lambda: context.role.is_upstream, context.is_short_of_resources, collector
     )
 
     process.services += [advisor.run, enforcer.run, history.run, history.record_traffic]
-    process.services += [statistics.run, monitor.run, scheduler.run]
+    process.services += [statistics.run, scheduler.run]
     process.routes += [
         *activity.build_routes(history),
-        statements.build_route(monitor),
         checks.build_route(scheduler),
     ]
     process.metrics += [statistics.render_metrics, scheduler.render_metrics]

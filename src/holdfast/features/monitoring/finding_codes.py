@@ -66,7 +66,7 @@ GROUPS: Final = (
         Area.NOW,
         "runbooks/high-latency.md",
         "Add an index that avoids the sort or hash, or raise work_mem for that statement's role. "
-        "`holdfast traffic queries` lists the statements.",
+        "`holdfast traffic activity` lists the statements.",
     ),
     replace(LATENCY, rank=1310, codes="slow_synchronous_standby"),
     replace(REDUNDANCY, rank=1700, codes="writes_blocked"),

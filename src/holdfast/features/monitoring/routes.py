@@ -15,7 +15,6 @@ from holdfast.features.monitoring.activity.types import (
 )
 from holdfast.features.monitoring.checks.types import SCHEDULED_CHECKS_PATH, ScheduledResults
 from holdfast.features.monitoring.response.types import EVIDENCE_PATH, NodeEvidence
-from holdfast.features.monitoring.statements.types import STATEMENTS_PATH, ClusterStatements
 
 GET_EVIDENCE: Final = Route(
     "GET", EVIDENCE_PATH, Operation("Sample the server for a second, for `holdfast check now`.", response=NodeEvidence)
@@ -33,19 +32,6 @@ GET_HOST_FACTS: Final = Route(
     "GET",
     HOST_FACTS_PATH,
     Operation("Return the facts about the host that `holdfast check setup` checks.", response=HostFacts),
-)
-LIST_STATEMENTS: Final = Route(
-    "GET",
-    STATEMENTS_PATH,
-    Operation(
-        "Return the node's top statements, and those that recently became slower.",
-        {
-            "order": "`total-time` (default), `mean-time`, `calls`, `io` or `wal`.",
-            "limit": "Length of each list, from 1 to 100; by default 10.",
-            "ids": "Rank only the statements with these IDs, which are separated by spaces.",
-        },
-        response=ClusterStatements,
-    ),
 )
 GET_HISTORY: Final = Route(
     "GET",

@@ -2,7 +2,7 @@
 
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.migrate import session
-from holdfast.features.monitoring.statements.rules import is_own_statement
+from holdfast.features.monitoring.activity.own_statements import is_own_statement
 
 
 def test_own_script_and_each_of_its_queries_are_recognized() -> None:

@@ -25,8 +25,6 @@ from holdfast.features.monitoring.checks import operations as checks
 from holdfast.features.monitoring.commands import check
 from holdfast.features.monitoring.doctor import operations as doctor
 from holdfast.features.monitoring.doctor import rules as doctor_rules
-from holdfast.features.monitoring.statements import operations as statements
-from holdfast.features.monitoring.statements.types import ClusterStatements, SlowerStatement, StatementStats
 from tests.support.cli.cluster import START_MS, SimulatedCluster, sim
 
 __all__ = ["sim"]
@@ -86,25 +84,6 @@ def test_suggested_indexes_are_listed_and_become_migrations(sim: SimulatedCluste
     script = sim.run("check index migration a1").text
     assert "CREATE INDEX" in script
     assert sim.run("check index migration a1 --json").json == {"database": "shop", "sql": script}
-
-
-def test_top_statements_are_printed_with_the_nodes_that_are_missing(sim: SimulatedCluster) -> None:
-    top = StatementStats("1", "shop", "app", LONG, ("n1", "n2"), 1000, 0, 2500, 20, 2048, 12)
-    slower = SlowerStatement("1", "shop", "app", "UPDATE", "n1", 7, 90, 100, 30, 600)
-    report = ClusterStatements((top, replace(top, has_own_comment=True)), (slower,))
-    arguments = sim.stub(statements, "read_statements", report)
-    sim.run("traffic queries --sort wal --limit 2").warns().shows(
-        *("TOTAL", "2.50 s 20 ms 1,000 2.0 KiB 12 B app shop n1 n2 !marked", "SELECT last !middle", "marked", "SELECT"),
-        *("slower !none", "30 ms -> 90 ms 7 10 min 0 s app shop n1", "UPDATE"),
-    )
-    assert (arguments["order"], arguments["limit"]) == ("wal", 2)
-    sim.run("traffic queries --full").shows("...", "SELECT middle last", "...")
-    sim.stub(statements, "read_statements", ClusterStatements())
-    sim.run("traffic queries").shows("no statements", "slower none")
-    problems = {"n1": "off", "n2": "slow", "n3": "off"}
-    sim.stub(statements, "read_statements", ClusterStatements(problems=problems))
-    sim.run("traffic queries", 1).shows().warns("n1 n3 off !n2", "n2 slow")
-    assert sim.run("traffic queries --json", 1).json == {"top": [], "slower": [], "problems": problems}
 
 
 EMPTY = ActivityReport(NOW_S, NOW_S + 40, 10, (None,) * 4, (), (), (), ())

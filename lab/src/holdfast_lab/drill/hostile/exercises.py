@@ -149,10 +149,9 @@ async def _exercise_monitoring(context: Context, _: Tenant) -> str:
     for area in ("now", "setup", "tuning"):
         report = await context.run("check", area, statuses=(0, 1))
         require("findings" in report, f"`holdfast check {area}` failed: {report}")
-    for view in ("activity", "queries"):
-        report = await context.run("traffic", view)
-        require(json.dumps(TENANT) in json.dumps(report), f"`holdfast traffic {view}` does not show the tenant")
-    return "suggested an index, ran the checks, and showed the tenant's activity and queries"
+    report = await context.run("traffic", "activity")
+    require(json.dumps(TENANT) in json.dumps(report), "`holdfast traffic activity` does not show the tenant")
+    return "suggested an index, ran the checks, and showed the tenant's activity"
 
 
 async def _exercise_region(context: Context, _: Tenant) -> str:

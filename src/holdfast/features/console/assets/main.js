@@ -19,7 +19,6 @@ const CARDS = {
   backups: ["Backups", "", "status", views.renderBackups],
   throttled: ["Throttled queries and limits", "", "status", views.renderThrottled],
   sessions: ["Sessions now", "lock queues and oldest transactions", "sessions", renderSessions],
-  queries: ["Top queries", "by total time", "queries", views.renderQueries],
   incidents: ["Incidents", "", "incidents", views.renderIncidents],
 };
 

@@ -1,6 +1,6 @@
 // The headline and the cards. Each function takes the data of a section, and returns elements.
 
-import { badge, bytes, clock, count, duration, el, icon, number, prose, sql, timestamp } from "./dom.js";
+import { badge, bytes, clock, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
 
 /** Replaces a reassuring status in a stale section. */
 const UNKNOWN = "Unknown until the data is current.";
@@ -264,19 +264,6 @@ export const renderThrottled = ({ proxy_restrictions: limits }, client) =>
 const table = (columns, rows) =>
   el("table", el("thead", el("tr", columns.map(([title, kind]) => el(`th.${kind}`, title)))),
     el("tbody", rows.map((row) => el("tr", row.map((cell, i) => el(`td.${columns[i][1]}`, { "data-label": columns[i][0] }, cell))))));
-
-export function renderQueries({ top, slower, problems }) {
-  const statement = (q) => [sql(q.text), soft(`role ${q.user} · database ${q.database} · ${q.nodes?.join(", ") ?? q.node}`, q.has_own_comment && [" · ", el("b", "marked as Holdfast's own")])];
-  const figures = (...titles) => [["Statement", "text"], ...titles.map((title) => [title, "n"])];
-  return [
-    Object.entries(problems).map(([node, text]) => soft(`${node} is not included: `, prose(text))),
-    top.length
-      ? table(figures("Calls", "Total time", "Mean time", "WAL"), top.map((q) => [statement(q), number(q.calls), duration(q.total_ms), duration(q.mean_ms), bytes(q.wal_bytes)]))
-      : soft("No statement has been recorded."),
-    slower.length > 0 && [el("h3", "Recently slower"),
-      table(figures("Calls", "Earlier mean", "Mean time"), slower.map((q) => [statement(q), number(q.calls), duration(q.earlier_mean_ms), duration(q.mean_ms)]))],
-  ];
-}
 
 export function renderIncidents({ newest, count: total }) {
   if (!total) return soft("No failover or switchover has been recorded.");

@@ -113,7 +113,6 @@ class _Planner:
     def __init__(self, plan: OutputPlan, request: InitRequest, files: dict[str, str], now: datetime) -> None:
         self._plan = plan
         self._setup = request.setup
-        self._is_addition = request.source == "addition"
         self._shares_hba = request.source == "file" and not plan.inventory.is_adopted
         self._files = files
         self._before = dict(files)

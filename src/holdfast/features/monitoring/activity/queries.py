@@ -6,8 +6,8 @@ from typing import Final
 from holdfast.core.model.quoting import quote_literal
 from holdfast.features.monitoring.activity.rules import PREPARED, BackendRow, LockWait, modes_conflict
 from holdfast.features.monitoring.activity.types import StopAction
+from holdfast.features.monitoring.pg_stat_statements import TEXT_LENGTH_MAX
 from holdfast.features.monitoring.relation_names import AWAITED_RELATION, RelationNames
-from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
 from holdfast.postgres.client_sessions import build_query_text_sql
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance

@@ -11,6 +11,7 @@ from holdfast.core.model.secret import redact_text
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.features.monitoring.activity import queries, rules
 from holdfast.features.monitoring.activity.history import REPORT_ROWS_MAX
+from holdfast.features.monitoring.activity.own_statements import is_own_statement
 from holdfast.features.monitoring.activity.rules import BackendRow
 from holdfast.features.monitoring.activity.types import (
     DIMENSIONS,
@@ -23,9 +24,8 @@ from holdfast.features.monitoring.activity.types import (
     StopRequest,
 )
 from holdfast.features.monitoring.advisor.types import SlowExecution
+from holdfast.features.monitoring.pg_stat_statements import TEXT_LENGTH_MAX
 from holdfast.features.monitoring.relation_names import RelationNames
-from holdfast.features.monitoring.statements.queries import TEXT_LENGTH_MAX
-from holdfast.features.monitoring.statements.rules import is_own_statement
 from holdfast.features.monitoring.timeouts import ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance

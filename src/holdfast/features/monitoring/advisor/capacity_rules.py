@@ -52,7 +52,7 @@ def check_shared_buffers(facts: ClusterFacts) -> Iterator[Finding]:
             yield Check.SHARED_BUFFERS.describe(None, node, evidence, hint, commands=commands)
         elif data_bytes > memory_bytes:
             hint = "A larger value is unlikely to help. Make the statements read less, or add memory."
-            command = "holdfast traffic queries --sort io"
+            command = "holdfast manual admin/advice"
             yield Check.SHARED_BUFFERS.describe(
                 None, node, evidence, hint, commands=(command,), severity=Severity.NOTICE
             )
@@ -80,7 +80,7 @@ def check_hot_rows(facts: ClusterFacts) -> Iterator[Finding]:
                     f"about {table.rows:,.0f} rows and {table.updates:,} recorded updates",
                     "Update such a row last in its transaction, spread a counter over several rows, or insert the "
                     "increments and add them up periodically (write-behind). For a queue, use SKIP LOCKED.",
-                    commands=("holdfast traffic queries --sort total-time",),
+                    commands=("holdfast traffic activity",),
                 )
 
 
@@ -108,7 +108,7 @@ def check_write_headroom(facts: ClusterFacts) -> Iterator[Finding]:
     cpus = facts.server.cpus
     tables = [(t.writes, f"{format_name(d.name)}.{t.label}") for d in facts.databases.values() for t in d.tables]
     busiest = f"; most rows were written to {max(tables)[1]}" if tables else ""
-    commands = ("holdfast traffic queries --sort wal",)
+    commands = ("holdfast manual admin/advice",)
     if waiting >= WRITERS_MIN and 2 * states["wal"] >= states.total():
         evidence = (
             f"on average {waiting:.1f} of {states.total() / samples:.1f} writing sessions waited for the WAL to be "

@@ -22,7 +22,7 @@ from holdfast.features.monitoring.advisor.facts import (
 from holdfast.features.monitoring.advisor.proposal import TABLE_BYTES_MIN
 from holdfast.features.monitoring.advisor.queries import find_index, read_table
 from holdfast.features.monitoring.advisor.types import TableStats
-from holdfast.features.monitoring.statements.queries import find_extension, read_texts
+from holdfast.features.monitoring.pg_stat_statements import find_extension, read_texts
 from holdfast.postgres.admin import build_admin_session
 from holdfast.postgres.explain import PlanUnavailableError
 from holdfast.postgres.session import DATABASE, SuperuserSession

@@ -157,7 +157,7 @@ def check_missing_indexes(facts: ClusterFacts) -> Iterator[Finding]:
                     f"{scans:,} sequential scans on all nodes read {rows // scans:,} rows each, but no index follows "
                     "from the primary's most expensive statements",
                     "Find the statements, which may run on standbys, and examine them with EXPLAIN.",
-                    commands=("holdfast traffic queries",),
+                    commands=("holdfast traffic activity",),
                     severity=Severity.NOTICE,
                 )
         if has_large_scans and database.statements.failures:

@@ -10,9 +10,9 @@ import structlog
 
 from holdfast.core.model.client_errors import WINDOW_S
 from holdfast.core.model.errors import PostgresError
+from holdfast.features.monitoring.pg_stat_statements import find_extension, read_texts
 from holdfast.features.monitoring.response.types import DatabaseUsage
 from holdfast.features.monitoring.response.work_rules import SPILL_BYTES_MIN
-from holdfast.features.monitoring.statements.queries import find_extension, read_texts
 from holdfast.features.monitoring.workload.session_labels import normalize_statement
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession

@@ -1,1 +1,0 @@
-"""Statement statistics from pg_stat_statements: the top statements, and those that recently became slower."""
