@@ -159,7 +159,10 @@ class Cluster:
 
     async def connect(self, *, read: bool = False, **more: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         """Connect to the proxy in autocommit mode."""
-        return await ClosableConnection.connect(self.dsn(read=read, **more), autocommit=True)
+        connection = await ClosableConnection.connect(self.dsn(read=read, **more), autocommit=True)
+        if more.get("dbname") == "pgbouncer":  # the console has no prepared statements
+            connection.prepare_threshold = None
+        return connection
 
 
 async def fetch(connection: psycopg.AsyncConnection[tuple[Any, ...]], sql: str, *values: object) -> Any:

@@ -15,15 +15,10 @@ from holdfast.proxy.admin.proxy_view import SocketInfo, get_socket_info
 from holdfast.proxy.admin.show_columns import TABLES, data_rows, row_description
 from tests.support.proxy.simulated_endpoint import change_settings
 from tests.support.proxy.simulated_proxy import (
-    DESCRIBE_PORTAL,
-    EXECUTE,
-    FLUSH,
     POOLED,
     SYNC,
     SimulatedProxy,
-    bind,
     extended,
-    parse,
     sim,
 )
 
@@ -72,10 +67,6 @@ def show(sim: SimulatedProxy, table: str, *columns: str) -> list[tuple[Any, ...]
     names = [column.name for column in TABLES[table]]
     rows = [dict(zip(names, row, strict=True)) for row in sim.proxy.admin_console.show_commands.get_rows(table)]
     return [tuple(row[name] for name in columns or names) for row in rows]
-
-
-def bind_formats(*formats: int) -> bytes:
-    return m.message(m.BIND, bytes(6) + struct.pack(f"!{len(formats) + 1}H", len(formats), *formats))
 
 
 def test_commands_are_parsed_as_in_pgbouncer() -> None:
@@ -127,26 +118,12 @@ def test_console_follows_the_protocol_of_postgresql(sim: SimulatedProxy) -> None
         ("rollback", "C I"),
         ("show version; pause", "0A000 I"),
         ("reload", "F0000 I"),
-        (extended("show version") + DESCRIBE_PORTAL + FLUSH + SYNC, "1 2 D C T I"),
-        (extended("") + DESCRIBE_PORTAL + SYNC, "1 2 I n I"),
-        (parse("show version", "s") + m.message(m.DESCRIBE, b"Ss\0") + SYNC, "1 t T I"),
-        (bind("s", b"1") + EXECUTE + SYNC, "08P01 I"),
-        (m.message(m.CLOSE, b"P\0") + EXECUTE + SYNC, "3 34000 I"),
-        (m.close_statement(b"s") + bind("s") + EXECUTE + SYNC, "3 26000 I"),
-        (extended("show version; show version") + SYNC, "42601 I"),
+        (extended("show version") + SYNC, "0A000 X"),
         (m.TERMINATE_MESSAGE, "X"),
-        (m.message(m.COPY_DONE), "08P01 X"),
+        (m.message(m.COPY_DONE), "0A000 X"),
         (b"Q\x7f\0\0\0", "08P01 X"),
     ):
         assert console.ask(request) == expected, request
-
-
-def test_result_formats_must_match_the_columns(sim: SimulatedProxy) -> None:
-    console = Console(sim)
-    assert console.ask(parse("show mem")) == "1"
-    for count in range(7):
-        expected = "2 D C I" if count in (0, 1, 5) else "08P01 I"
-        assert console.ask(bind_formats(*[0] * count) + EXECUTE + SYNC) == expected
 
 
 def test_only_administrators_change_anything(sim: SimulatedProxy) -> None:
@@ -252,11 +229,9 @@ def test_addresses_are_those_of_the_client_behind_a_load_balancer() -> None:
     assert get_socket_info(transport) == get_socket_info(None) == SocketInfo()
 
 
-def test_binary_results_have_the_formats_of_postgresql() -> None:
-    row = m.read_data_row(data_rows(TABLES["totals"], [("a", 120_034)], (0, 1))[HEADER_BYTES:])
-    assert list(row) == [b"a", struct.pack("!6H", 2, 1, 0, 0, 12, 34)]
-    row = m.read_data_row(data_rows(TABLES["dns_zones"], [("a", -1, None)], (1,))[HEADER_BYTES:])
-    assert list(row) == [b"a", b"\xff" * 8, None]
+def test_results_have_the_formats_of_postgresql() -> None:
+    row = m.read_data_row(data_rows([("a", -1, None)])[HEADER_BYTES:])
+    assert list(row) == [b"a", b"-1", None]
     field = b"version\0" + struct.pack("!IHIhih", 0, 0, 25, -1, -1, 0)
     assert row_description(TABLES["version"]) == m.message(m.ROW_DESCRIPTION, b"\0\1" + field)
 

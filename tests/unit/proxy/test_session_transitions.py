@@ -288,7 +288,7 @@ async def test_unexpected_exception_ends_the_session() -> None:
         assert harness.sink.calls == ["close"]
     async with open_harness("transaction") as harness:
         no_console = cast(AdminConsole, None)
-        ConsoleSession(harness.client, harness.session.login, no_console, b"", is_admin=True).on_client_data(
+        ConsoleSession(harness.client, harness.session.login, no_console, is_admin=True).on_client_data(
             m.query("show pools")
         )
         await yield_to_loop()

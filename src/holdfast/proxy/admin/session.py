@@ -1,11 +1,9 @@
-"""Admin console sessions, with support for the simple and the extended query protocol."""
+"""Admin console sessions. Like PgBouncer's, they use only the simple query protocol."""
 
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections import deque
-from collections.abc import Awaitable, Callable
 from typing import Final
 
 import structlog
@@ -18,7 +16,7 @@ from holdfast.proxy.admin.averages import StatsAverager
 from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, parse_commands
 from holdfast.proxy.admin.proxy_view import ConsoleClient, ProxyView
 from holdfast.proxy.admin.settings import reload
-from holdfast.proxy.admin.show_columns import TABLES, ConsoleColumn, ConsoleRow, data_rows, row_description
+from holdfast.proxy.admin.show_columns import TABLES, ConsoleRow, data_rows, row_description
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
 from holdfast.proxy.net.channel import Channel
 
@@ -38,6 +36,11 @@ SERVER_PARAMETERS: Final = {
 COMMAND_BYTES_MAX: Final = 64 * 1024
 
 _TRANSACTIONS: Final = {"begin": m.IN_TRANSACTION, "commit": m.IDLE, "rollback": m.IDLE}
+_NOT_A_QUERY: Final = m.fatal(
+    "0A000",
+    "the admin console supports only the simple query protocol",
+    hint="Use psql, or turn off the driver's prepared statements.",
+)
 _ADMIN_ONLY_TABLES: Final = frozenset(("fds",))
 
 
@@ -96,9 +99,6 @@ class ConsoleSession:
         self._messages: deque[tuple[int, bytes]] = deque()
         self._message_task: asyncio.Task[None] | None = None
         self._status = m.IDLE
-        self._is_skipping = False  # an error was sent: everything up to Sync is ignored
-        self._prepared: dict[bytes, bytes] = {}
-        self._portals: dict[bytes, tuple[bytes, tuple[int, ...]]] = {}
 
     def on_client_data(self, data: bytes) -> None:
         try:
@@ -126,8 +126,6 @@ class ConsoleSession:
         try:
             while self._messages:
                 await self._handle_message(*self._messages.popleft())
-        except ProtocolViolationError as violation:
-            self._client.close(m.fatal("08P01", str(violation)))
         except BaseException:
             self._client.abort()  # otherwise the client would wait forever
             raise
@@ -135,87 +133,27 @@ class ConsoleSession:
             self._message_task = None
 
     async def _handle_message(self, kind: int, body: bytes) -> None:
-        if kind == m.TERMINATE:
-            self._client.close()
-        elif kind == m.SYNC:
-            self._is_skipping = False
-            self._client.write(m.ready_for_query(self._status))
-        elif kind == m.QUERY:
-            await self._run_handler(lambda: self._handle_query(body.rstrip(b"\0")))
-            self._client.write(m.ready_for_query(self._status))
-        elif kind == m.FLUSH or self._is_skipping:
+        if kind != m.QUERY:
+            self._client.close(None if kind == m.TERMINATE else _NOT_A_QUERY)
+            self._messages.clear()
             return
-        elif kind in _EXTENDED_HANDLERS:
-            self._is_skipping = not await self._run_handler(lambda: _EXTENDED_HANDLERS[kind](self, body))
-        else:
-            raise ProtocolViolationError(f"the admin console does not support message type {chr(kind)!r}")
-
-    async def _run_handler(self, handler: Callable[[], Awaitable[None]]) -> bool:
         try:
-            await handler()
+            await self._handle_query(body.rstrip(b"\0"))
         except ConsoleError as error:
             self._client.write(error.report.encode())
-            return False
-        return True
+        self._client.write(m.ready_for_query(self._status))
 
     async def _handle_query(self, sql: bytes) -> None:
         commands = parse_commands(sql)
         if not commands:
             self._client.write(m.message(m.EMPTY_QUERY))
         for command in commands:
-            response = await self._run_command(command, ())
-            columns = _get_columns(command)
-            self._client.write(response if columns is None else row_description(columns) + response)
+            self._client.write(await self._run_command(command))
 
-    async def _handle_parse(self, body: bytes) -> None:
-        (name, sql), _ = m.read_strings(body, 2)
-        if len(parse_commands(sql)) > 1:
-            raise ConsoleError("42601", "cannot insert multiple commands into a prepared statement")
-        self._prepared[name] = sql
-        self._client.write(m.message(m.PARSE_COMPLETE))
-
-    async def _handle_bind(self, body: bytes) -> None:
-        bind = m.read_bind(body)
-        if bind.values:
-            raise ConsoleError("08P01", "admin console commands do not accept parameters")
-        if bind.statement not in self._prepared:
-            raise ConsoleError(
-                "26000", f'prepared statement "{bind.statement.decode(errors="replace")}" does not exist'
-            )
-        sql = self._prepared[bind.statement]
-        formats = bind.result_formats
-        columns = next(map(_get_columns, parse_commands(sql)), None)
-        if columns is not None and len(formats) not in (0, 1, len(columns)):
-            text = f"bind message has {len(formats)} result formats but query has {len(columns)} columns"
-            raise ConsoleError("08P01", text)
-        self._portals[bind.portal] = sql, formats
-        self._client.write(m.message(m.BIND_COMPLETE))
-
-    async def _handle_describe(self, body: bytes) -> None:
-        kind = body[:1]
-        name = body[1:].rstrip(b"\0")
-        sql, formats = self._portals.get(name, (b"", ())) if kind == b"P" else (self._prepared.get(name, b""), ())
-        if kind == b"S":
-            self._client.write(m.message(m.PARAMETER_DESCRIPTION, struct.pack("!H", 0)))
-        columns = next(map(_get_columns, parse_commands(sql)), None)
-        self._client.write(m.message(m.NO_DATA) if columns is None else row_description(columns, formats))
-
-    async def _handle_execute(self, body: bytes) -> None:
-        (name,), _ = m.read_strings(body, 1)
-        if name not in self._portals:
-            raise ConsoleError("34000", f'portal "{name.decode(errors="replace")}" does not exist')
-        sql, formats = self._portals[name]
-        commands = parse_commands(sql)
-        self._client.write(await self._run_command(commands[0], formats) if commands else m.message(m.EMPTY_QUERY))
-
-    async def _handle_close(self, body: bytes) -> None:
-        (self._portals if body[:1] == b"P" else self._prepared).pop(body[1:].rstrip(b"\0"), None)
-        self._client.write(m.message(m.CLOSE_COMPLETE))
-
-    async def _run_command(self, command: ConsoleCommand, formats: tuple[int, ...]) -> bytes:
+    async def _run_command(self, command: ConsoleCommand) -> bytes:
         """Run a command and return its rows and CommandComplete. Raises `ConsoleError`."""
         if command.verb == "show":
-            return await self._show(command.table, formats) + _build_command_complete("SHOW")
+            return await self._show(command.table) + _build_command_complete("SHOW")
         if command.verb == "reload":
             return await self._reload() + _build_command_complete("RELOAD")
         self._status = _TRANSACTIONS.get(command.verb, self._status)
@@ -233,7 +171,7 @@ class ConsoleSession:
             raise ConsoleError(result.sqlstate, result.text, result.hint)
         return _encode_notices(result)
 
-    async def _show(self, table: str, formats: tuple[int, ...]) -> bytes:
+    async def _show(self, table: str) -> bytes:
         if table == "help":
             return m.ErrorReport("NOTICE", "00000", "Console usage", HELP).encode(m.NOTICE)
         if table not in TABLES:
@@ -241,20 +179,7 @@ class ConsoleSession:
         if table in _ADMIN_ONLY_TABLES and not self._is_admin:
             raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         rows, notices = await self._console.show(table)
-        return _encode_notices(notices) + data_rows(TABLES[table], rows, formats)
-
-
-_EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[None]]]] = {
-    m.PARSE: ConsoleSession._handle_parse,
-    m.BIND: ConsoleSession._handle_bind,
-    m.DESCRIBE: ConsoleSession._handle_describe,
-    m.EXECUTE: ConsoleSession._handle_execute,
-    m.CLOSE: ConsoleSession._handle_close,
-}
-
-
-def _get_columns(command: ConsoleCommand) -> tuple[ConsoleColumn, ...] | None:
-    return TABLES.get(command.table) if command.verb == "show" else None
+        return _encode_notices(notices) + row_description(TABLES[table]) + data_rows(rows)
 
 
 def _encode_notices(texts: list[str]) -> bytes:

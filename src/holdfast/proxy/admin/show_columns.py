@@ -64,48 +64,26 @@ TABLES: Final = {
 }
 """Columns by SHOW keyword."""
 
-_NUMERIC_BASE: Final = 10_000
 
-
-def row_description(columns: Sequence[ConsoleColumn], formats: Sequence[int] = ()) -> bytes:
-    """Encode a RowDescription message. ``formats`` are the result format codes from Bind."""
+def row_description(columns: Sequence[ConsoleColumn]) -> bytes:
+    """Encode a RowDescription message for the text format."""
     parts = [struct.pack("!H", len(columns))]
-    for index, column in enumerate(columns):
-        tail = struct.pack("!IHIhih", 0, 0, column.type_id, column.size, -1, _get_format(formats, index))
+    for column in columns:
+        tail = struct.pack("!IHIhih", 0, 0, column.type_id, column.size, -1, 0)
         parts.append(column.name.encode() + b"\0" + tail)
     return m.message(m.ROW_DESCRIPTION, b"".join(parts))
 
 
-def data_rows(columns: Sequence[ConsoleColumn], rows: Iterable[ConsoleRow], formats: Sequence[int] = ()) -> bytes:
-    return b"".join(_data_row(columns, row, formats) for row in rows)
+def data_rows(rows: Iterable[ConsoleRow]) -> bytes:
+    return b"".join(map(_data_row, rows))
 
 
-def _get_format(formats: Sequence[int], index: int) -> int:
-    """Return a column's format code. No codes means text, and one code applies to all (PostgreSQL manual, "Bind")."""
-    return 0 if not formats else formats[0] if len(formats) == 1 else formats[index]
-
-
-def _data_row(columns: Sequence[ConsoleColumn], row: ConsoleRow, formats: Sequence[int]) -> bytes:
+def _data_row(row: ConsoleRow) -> bytes:
     parts = [struct.pack("!H", len(row))]
-    for index, value in enumerate(row):
+    for value in row:
         if value is None:
             parts.append(struct.pack("!i", -1))
             continue
-        encoded = _encode_binary(columns[index], value) if _get_format(formats, index) else str(value).encode()
+        encoded = str(value).encode()
         parts.append(struct.pack("!i", len(encoded)) + encoded)
     return m.message(m.DATA_ROW, b"".join(parts))
-
-
-def _encode_binary(column: ConsoleColumn, value: object) -> bytes:
-    if column.size > 0:
-        return int(str(value)).to_bytes(column.size, "big", signed=True)
-    return _encode_numeric(int(str(value))) if column.type_id == _TYPES["n"][0] else str(value).encode()
-
-
-def _encode_numeric(value: int) -> bytes:
-    """Encode a non-negative integer as ``numeric_send`` does: base-10000 digits, most significant first."""
-    digits: list[int] = []
-    while value:
-        value, digit = divmod(value, _NUMERIC_BASE)
-        digits.insert(0, digit)
-    return struct.pack(f"!HhHH{len(digits)}H", len(digits), len(digits) - 1, 0, 0, *digits)
