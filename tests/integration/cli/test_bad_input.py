@@ -168,7 +168,6 @@ def test_invalid_configuration_file_is_rejected(
         (("--ledger", "l.csv"), ("Missing option", "--key")),
         (("--ledger", "l.csv", "--key", "id="), ("--key 'id='", "COLUMN=LEDGER_COLUMN")),
         (("--ledger", "l.csv", "--key", "id", "--key", "id=x"), ("--key id", "given twice")),
-        (("--ledger", "l.txt", "--key", "id"), ("--format csv",)),
         (("--ledger", "l.csv", "--key", "id", "--output", "/proc/no"), ("--output /proc/no", "cannot be written")),
     ],
 )

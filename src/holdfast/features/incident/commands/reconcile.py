@@ -50,7 +50,7 @@ accept_unverified_option = click.option(
 
 
 @click.command()
-@click.option("--ledger", required=True, metavar="FILE", help="CSV or JSON Lines file, or - for stdin.")
+@click.option("--ledger", required=True, metavar="FILE", help="CSV file with a header line, or - for stdin.")
 @click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="Table to compare with the ledger.")
 @click.option(
     "--key",
@@ -66,9 +66,6 @@ accept_unverified_option = click.option(
     multiple=True,
     metavar="COLUMN[=LEDGER_COLUMN]",
     help="Column that must be equal, such as an amount; may be repeated.",
-)
-@click.option(
-    "--format", "kind", type=click.Choice(["csv", "jsonl"]), help="File format, if the name does not show it."
 )
 @click.option("--delimiter", help="CSV field delimiter.  [default: comma, or tab for .tsv]")
 @click.option("--null", default="", help="CSV representation of NULL.  [default: an empty field]")
@@ -99,7 +96,6 @@ def reconcile(
     table: str | None,
     keys: tuple[str, ...],
     compared: tuple[str, ...],
-    kind: str | None,
     delimiter: str | None,
     null: str,
     sql_file: Path | None,
@@ -132,7 +128,7 @@ def reconcile(
     if sql_file is None and choices != Selection():
         raise ConfigurationError("--include, --exclude and the --accept options change only the script: add --sql FILE")
     request = ReconcileRequest(
-        FileLedger(ledger, kind, delimiter, null),
+        FileLedger(ledger, delimiter, null),
         table,
         _parse_column_pairs("--key", keys),
         _parse_column_pairs("--compare", compared),

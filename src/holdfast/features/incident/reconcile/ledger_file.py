@@ -1,7 +1,6 @@
-"""Streaming reader of a ledger file: CSV with a header line, or JSON Lines."""
+"""Streaming reader of a ledger file, which is CSV with a header line."""
 
 import csv
-import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -12,8 +11,6 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.features.incident.reconcile.matcher import LedgerEntry
 from holdfast.system.file_status import is_regular_file
 
-FORMATS = ("csv", "jsonl")
-_SUFFIXES = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 MAX_FIELD_BYTES = 64 * 1024 * 1024
 """Limit for a CSV field or an input line. Anything longer indicates an unclosed quote or the wrong format."""
 
@@ -22,35 +19,20 @@ ReadProgressCallback = Callable[[float | None], None]
 
 
 class FileLedger:
-    """Ledger file, or standard input if ``path`` is ``-``. ``null`` is the text that represents NULL in CSV."""
+    """Ledger file, or standard input if ``path`` is ``-``. ``null`` is the text that represents NULL."""
 
-    def __init__(self, path: str, file_format: str | None, delimiter: str | None, null: str) -> None:
+    def __init__(self, path: str, delimiter: str | None, null: str) -> None:
         self.name = "standard input" if path == "-" else path
         self._path = path
-        self._format = file_format or _SUFFIXES.get(Path(path).suffix.lower()) or self._raise_unknown_format()
         self._delimiter = delimiter or ("\t" if path.lower().endswith(".tsv") else ",")
         self._null = null
         if len(self._delimiter) != 1 or self._delimiter in '"\r\n':
             raise ConfigurationError(f"--delimiter {delimiter!r}: must be one character, not a double quote or newline")
 
-    def read_entries(
-        self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
-    ) -> Iterator[LedgerEntry]:
-        """Yield the entries with the given columns. Raises `ConfigurationError` with the line number.
-
-        An ``optional`` column missing from a JSON object is NULL. A CSV file must have all columns.
-        """
+    def read_entries(self, columns: Sequence[str], progress: ReadProgressCallback) -> Iterator[LedgerEntry]:
+        """Yield the entries with the given columns. Raises `ConfigurationError` with the line number."""
         with self._open() as (file, size_bytes):
-            lines = self._read_lines(file, size_bytes, progress)
-            if self._format == "csv":
-                yield from self._read_csv(lines, [*columns, *optional])
-            else:
-                yield from self._read_json_lines(lines, columns, optional)
-
-    def _raise_unknown_format(self) -> str:
-        raise ConfigurationError(
-            f"--ledger {self.name}: unknown file format. Add --format {' or --format '.join(FORMATS)}"
-        )
+            yield from self._read_csv(self._read_lines(file, size_bytes, progress), columns)
 
     @contextmanager
     def _open(self) -> Iterator[tuple[BinaryIO, int | None]]:
@@ -126,36 +108,6 @@ class FileLedger:
                 hint = f" (check the delimiter, currently {self._delimiter!r})" if len(names) == 1 else ""
                 raise self._make_error(line_number, f"{problem} {column!r}; available: {_format_names(names)}{hint}")
         return {column: names.index(column) for column in columns}
-
-    def _read_json_lines(
-        self, lines: Iterator[str], columns: Sequence[str], optional: Sequence[str]
-    ) -> Iterator[LedgerEntry]:
-        for line_number, line in enumerate(lines, 1):
-            if not line.strip():
-                continue
-            try:
-                record = json.loads(line, parse_int=str, parse_float=str, parse_constant=str)
-            except (ValueError, RecursionError) as error:
-                hint = ". Each line must be a complete JSON object" if line_number == 1 else ""
-                raise self._make_error(line_number, f"invalid JSON: {error}{hint}") from error
-            if not isinstance(record, dict):
-                raise self._make_error(line_number, "not a JSON object")
-            missing = [column for column in columns if column not in record]
-            if missing:
-                raise self._make_error(
-                    line_number, f"missing column {missing[0]!r}; available: {_format_names(list(record))}"
-                )
-            values = {column: _to_text(record.get(column)) for column in (*columns, *optional)}
-            yield LedgerEntry(f"line {line_number}", values)
-
-
-def _to_text(value: object) -> str | None:
-    """Convert a JSON value to text. Numbers were parsed as strings, so they keep their exact digits."""
-    if value is None or isinstance(value, str):
-        return value
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return json.dumps(value, ensure_ascii=False)
 
 
 def _format_names(names: Sequence[str]) -> str:

@@ -199,7 +199,7 @@ class _ReconcileRun:
 
         count = 0
         with SeenKeys() as seen:
-            entries = ledger.read_entries(needed, list(dict.fromkeys(more)), progress)
+            entries = ledger.read_entries([*needed, *more], progress)
             while batch := list(itertools.islice(entries, LOOKUP_BATCH_SIZE)):
                 await self._process_batch(reconciler, batch, seen)
                 count += len(batch)

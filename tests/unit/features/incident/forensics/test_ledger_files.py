@@ -12,9 +12,9 @@ Entries = list[tuple[str, dict[str, str | None]]]
 
 
 def read(path: Path, *, delimiter: str | None = None, null: str = "") -> Entries:
-    ledger = FileLedger(str(path), None, delimiter, null)
+    ledger = FileLedger(str(path), delimiter, null)
     progress: list[float | None] = []
-    entries = [(e.position, dict(e.values)) for e in ledger.read_entries(["id"], ["amount"], progress.append)]
+    entries = [(e.position, dict(e.values)) for e in ledger.read_entries(["id", "amount"], progress.append)]
     assert progress[-1] == 1.0
     return entries
 
@@ -33,16 +33,6 @@ def test_csv_handles_quoting_delimiters_and_nulls(tmp_path: Path) -> None:
     assert read(path) == [("line 2", {"id": "7", "amount": "1,5"})]
 
 
-def test_json_lines_preserve_number_text(tmp_path: Path) -> None:
-    path = tmp_path / "l.jsonl"
-    path.write_text('{"id": 12345678901234567890, "amount": 1.10}\n\n{"id": "x"}\n{"id": null, "amount": true}\n')
-    assert read(path) == [
-        ("line 1", {"id": "12345678901234567890", "amount": "1.10"}),
-        ("line 3", {"id": "x", "amount": None}),
-        ("line 4", {"id": None, "amount": "true"}),
-    ]
-
-
 @pytest.mark.parametrize(
     ("name", "content", "fragments"),
     [
@@ -54,11 +44,6 @@ def test_json_lines_preserve_number_text(tmp_path: Path) -> None:
         ("l.csv", b'id,amount\n7,1\n8,"2\n9,3\n', ("line 3", "invalid CSV", "continues to line 4")),
         ("l.csv", b"id,amount\n7,1\n8,\xe9\n", ("line 3", "0xe9", "UTF-8")),
         ("l.csv", "id,amount\n".encode("utf-16"), ("line 1", "UTF-16")),
-        ("l.jsonl", b'{"id": 7}\n{"id": \n', ("line 2", "invalid JSON")),
-        ("l.jsonl", b'[\n{"id": 7}]\n', ("line 1", "complete JSON object")),
-        ("l.jsonl", b'{"id": 7}\n[8]\n', ("line 2", "not a JSON object")),
-        ("l.jsonl", b'{"id": 7}\n{"number": 8, "b": 1}\n', ("line 2", "missing column 'id'", "'number', 'b'")),
-        ("l.txt", b"id\n", ("--format csv or --format jsonl",)),
     ],
 )
 def test_malformed_file_error_names_line(tmp_path: Path, name: str, content: bytes, fragments: tuple[str, ...]) -> None:
@@ -74,7 +59,7 @@ def test_missing_file_and_invalid_delimiter_are_rejected(tmp_path: Path) -> None
     with pytest.raises(ConfigurationError, match=r"none\.csv: could not read file: No such file"):
         read(tmp_path / "none.csv")
     with pytest.raises(ConfigurationError, match="--delimiter"):
-        FileLedger("l.csv", None, ";;", "")
+        FileLedger("l.csv", ";;", "")
 
 
 def test_seen_keys_detects_duplicates() -> None:
