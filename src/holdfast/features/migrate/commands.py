@@ -4,14 +4,12 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
-from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
     StepPrinter,
     cluster_options,
