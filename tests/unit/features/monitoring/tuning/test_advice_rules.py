@@ -364,7 +364,7 @@ def test_each_missing_index_is_advised_once_and_explains_the_scans() -> None:
         (2048, {"blocks_read": 10 * GIB // PAGE - 1}, None),
         (2048, {"blocks_read": 999_999, "shared_buffers_bytes": MIB}, None),
         (4096, {"memory_bytes": 4 * GIB}, None),
-        (4097, {"memory_bytes": 4 * GIB}, "io"),
+        (4097, {"memory_bytes": 4 * GIB}, "admin/advice"),
     ],
 )
 def test_cache_is_enlarged_only_if_that_can_help(data_mib: int, server: dict[str, int], expected: str | None) -> None:
