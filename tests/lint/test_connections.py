@@ -20,7 +20,6 @@ ALLOWED = {
     "features/incident/lost/divergent_wal.py": "It uses the replication role.",
     "features/adopt/queries.py": "It uses the database postgres, before there is an agent.",
     "features/migrate/session.py": "It uses the operator's login.",
-    "features/incident/reconcile/ledger_query.py": "It uses the operator's login.",
     "features/migrate/scratch.py": "It connects to its copy.",
     "features/upgrade/queries.py": "It tests the login of the upgrade's subscriptions.",
 }

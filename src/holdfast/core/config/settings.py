@@ -395,7 +395,7 @@ class WebhookSettings(Section):
 
 
 class HookSettings(Section):
-    """``[hooks]``: notifications of this node's role changes, and the growth of its volumes."""
+    """``[hooks]``: notifications of this node's role changes."""
 
     on_role_change: tuple[str, ...] = Field((), repr=False)
     """Command to run when the node's role changes, and for the first role after the agent starts."""
@@ -407,8 +407,11 @@ class HookSettings(Section):
     """Number of attempts to obtain a 2xx response, and of runs of a command that times out."""
     retry_delay_s: float = Field(1.0, gt=0, le=600)
     """Delay after the first failed request; doubled each time."""
-    grow_volumes: tuple[Path, ...] = ()
-    """Mount points that holdfast-helper.service is asked to grow when they are 80 % full."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_removed_settings(cls, values: object) -> object:
+        return drop_removed_settings("hooks", values)
 
 
 @add_sections
@@ -528,7 +531,7 @@ class ListenerSettings(ListeningSection):
     """Proxy configuration file of the target cluster of a major upgrade, to which this proxy moves its clients at the
     cutover. The setting and the file are read when an upgrade needs them, without a reload."""
     admin_users: tuple[str, ...] = ()
-    """Users with full access to the admin console (database `pgbouncer`)."""
+    """Users who can run SHOW and RELOAD in the admin console (database `pgbouncer`)."""
     stats_users: tuple[str, ...] = ()
     """Users with read-only access to the admin console."""
     slow_query_ms: int = Field(1000, ge=0)

@@ -20,8 +20,6 @@ HTTP_KEEPALIVE_S = 75.0
 """Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
 CLIENT_PORT_TIMEOUT_S = 4.0
 """Time in which a host's kernel must accept a connection to a proxy. It allows for two retransmissions."""
-REUSE_IDLE_S = 1.0
-"""Time for which session pooling keeps a connection without a client. DROP DATABASE waits 5 s for other backends."""
 LOST_PROXY_S = 40.0
 """Time without a read lease, a report or a new statement after which a proxy's sessions are ended."""
 HUNG_PROCESS_S = 60
@@ -233,8 +231,6 @@ class Timeouts(Extensible):
     """Interval between checks for a pending restart that was caused outside Holdfast."""
     firewall_renewal_interval_ms: ClassVar[int] = 10_000
     """Interval at which an isolated node installs its table again, since a restart of holdfast-helper removes it."""
-    grow_timeout_ms: ClassVar[int] = 600_000
-    """Time for the script that grows a volume. A provider's API can take minutes."""
     walsender_idle_timeout_ms: ClassVar[int] = 1500
     """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
     streaming.
@@ -455,8 +451,6 @@ class ProxyTimeouts:
     """Period over which those connections are closed, because hundreds of exits at once would stall the server."""
     release_interval_ms: ClassVar[int] = 10
     drain_poll_interval_ms: ClassVar[int] = 10
-    pause_poll_interval_ms: ClassVar[int] = 50
-    """Interval at which PAUSE checks for running transactions."""
     retry_hint_ms: ClassVar[int] = 1000
     """Retry delay suggested to a rejected client, with a jitter of 50 %."""
     lsn_poll_interval_ms: ClassVar[int] = 250

@@ -1,15 +1,10 @@
-"""Admin console sessions, with support for the simple and the extended query protocol."""
+"""Admin console sessions. Like PgBouncer's, they use only the simple query protocol."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import hmac
-import struct
 from collections import deque
-from collections.abc import Awaitable, Callable
 from typing import Final
-from weakref import WeakValueDictionary
 
 import structlog
 
@@ -19,10 +14,9 @@ from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admin.averages import StatsAverager
 from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, parse_commands
-from holdfast.proxy.admin.control_commands import AdminCommands
 from holdfast.proxy.admin.proxy_view import ConsoleClient, ProxyView
-from holdfast.proxy.admin.settings import apply_setting, is_session_setting, reload
-from holdfast.proxy.admin.show_columns import TABLES, ConsoleColumn, ConsoleRow, data_rows, row_description
+from holdfast.proxy.admin.settings import reload
+from holdfast.proxy.admin.show_columns import TABLES, ConsoleRow, data_rows, row_description
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
 from holdfast.proxy.net.channel import Channel
 
@@ -42,6 +36,11 @@ SERVER_PARAMETERS: Final = {
 COMMAND_BYTES_MAX: Final = 64 * 1024
 
 _TRANSACTIONS: Final = {"begin": m.IN_TRANSACTION, "commit": m.IDLE, "rollback": m.IDLE}
+_NOT_A_QUERY: Final = m.fatal(
+    "0A000",
+    "the admin console supports only the simple query protocol",
+    hint="Use psql, or turn off the driver's prepared statements.",
+)
 _ADMIN_ONLY_TABLES: Final = frozenset(("fds",))
 
 
@@ -51,30 +50,17 @@ class AdminConsole:
     def __init__(self, view: ProxyView, supervisor: Channel | None = None) -> None:
         self._supervisor = supervisor
         self.proxy = view
-        self.commands = AdminCommands(view)
         self.averages = StatsAverager(view.databases)
         self.show_commands = ShowCommands(view, self.averages)
-        self._sessions: WeakValueDictionary[int, ConsoleSession] = WeakValueDictionary()
 
-    def open_session(
-        self, client: ConsoleClient, login: StartupMessage, process_id: int, secret: bytes
-    ) -> ConsoleSession:
+    def open_session(self, client: ConsoleClient, login: StartupMessage) -> ConsoleSession:
         """Open a session for an authenticated user. Raises `ConsoleError` if the user has no console access."""
         proxy = self.proxy.settings().proxy
         is_admin = login.user in proxy.admin_users
         if not is_admin and login.user not in proxy.stats_users:
             hint = "Add the user to proxy.admin_users or proxy.stats_users."
             raise ConsoleError("28000", f'user "{login.user}" is not allowed to use the admin console', hint)
-        session = self._sessions[process_id] = ConsoleSession(client, login, self, secret, is_admin=is_admin)
-        return session
-
-    def has_cancel_key(self, process_id: int, secret: bytes) -> bool:
-        session = self._sessions.get(process_id)
-        return session is not None and hmac.compare_digest(session.secret, secret)
-
-    def cancel(self, process_id: int, secret: bytes) -> None:
-        if self.has_cancel_key(process_id, secret):
-            self._sessions[process_id].cancel()
+        return ConsoleSession(client, login, self, is_admin=is_admin)
 
     async def show(self, table: str) -> tuple[list[ConsoleRow], list[str]]:
         """Return the rows of a table for all workers, and notices."""
@@ -83,66 +69,36 @@ class AdminConsole:
         rows, notices = await self._supervisor.call("show", table)
         return rows, notices
 
-    async def execute(self, command: ConsoleCommand) -> list[str]:
-        """Run a control command in all workers, and return its notices. Raises `ConsoleError`."""
+    async def reload(self) -> list[str] | m.ErrorReport:
+        """Reload the files in all workers, and return the notices or the error."""
         if self._supervisor is None:
-            return await self.execute_locally(command)
-        result: list[str] | m.ErrorReport = await self._supervisor.call("execute", command)
-        if isinstance(result, m.ErrorReport):
-            raise ConsoleError(result.sqlstate, result.text, result.hint)
+            return self.reload_locally()
+        result: list[str] | m.ErrorReport = await self._supervisor.call("reload")
         return result
 
-    async def execute_locally(self, command: ConsoleCommand) -> list[str]:
-        """Run a control command in this process. It makes its changes before it waits for anything."""
-        name = command.name
-        match command.verb:
-            case "pause":
-                return await self.commands.pause(name)
-            case "resume":
-                self.commands.resume(name)
-            case "reconnect":
-                self.commands.reconnect(name)
-            case "wait_close":
-                await self.commands.wait_close(name)
-            case "kill":
-                return self.commands.kill(name or "")
-            case "disable" | "enable":
-                return self.commands.disable(name or "", is_disabled=command.verb == "disable")
-            case "set":
-                self._configure(lambda view: view.configure(apply_setting(view.settings(), name or "", command.value)))
-            case "reload":
-                return self._configure(reload)
-        return []
-
-    def _configure(self, change: Callable[[ProxyView], list[str]]) -> list[str]:
+    def reload_locally(self) -> list[str] | m.ErrorReport:
+        """Reload the files in this process, and return the notices or the error."""
         try:
-            pending_restart = change(self.proxy)
+            pending_restart = reload(self.proxy)
         except ConfigurationError as error:
-            raise ConsoleError("F0000", str(error), "Nothing was changed.") from error
+            return m.error("F0000", str(error), hint="Nothing was changed.")
         return [f"these settings require a proxy restart: {', '.join(pending_restart)}"] if pending_restart else []
 
 
 class ConsoleSession:
-    """One console session. A task processes its messages in order, because commands such as PAUSE can block."""
+    """One console session. A task processes its messages in order, because a command can wait for the workers."""
 
     waiting_since_s = None
 
-    def __init__(
-        self, client: ConsoleClient, login: StartupMessage, console: AdminConsole, secret: bytes, *, is_admin: bool
-    ) -> None:
+    def __init__(self, client: ConsoleClient, login: StartupMessage, console: AdminConsole, *, is_admin: bool) -> None:
         self.login = login
-        self.secret = secret
         self._client = client
         self._console = console
         self._is_admin = is_admin
         self._decoder = FrameDecoder(size_max=COMMAND_BYTES_MAX)
         self._messages: deque[tuple[int, bytes]] = deque()
         self._message_task: asyncio.Task[None] | None = None
-        self._command_task: asyncio.Task[bytes] | None = None
         self._status = m.IDLE
-        self._is_skipping = False  # an error was sent: everything up to Sync is ignored
-        self._prepared: dict[bytes, bytes] = {}
-        self._portals: dict[bytes, tuple[bytes, tuple[int, ...]]] = {}
 
     def on_client_data(self, data: bytes) -> None:
         try:
@@ -166,21 +122,10 @@ class ConsoleSession:
         self.on_client_lost()
         self._client.close(report)
 
-    def cancel(self) -> None:
-        """Cancel a blocked command. As in PgBouncer, a cancelled PAUSE is reverted."""
-        if self._command_task is not None:
-            self._command_task.cancel()
-
-    @property
-    def _is_client_gone(self) -> bool:
-        return self._message_task is None or self._message_task.cancelling() > 0
-
     async def _process_messages(self) -> None:
         try:
             while self._messages:
                 await self._handle_message(*self._messages.popleft())
-        except ProtocolViolationError as violation:
-            self._client.close(m.fatal("08P01", str(violation)))
         except BaseException:
             self._client.abort()  # otherwise the client would wait forever
             raise
@@ -188,109 +133,45 @@ class ConsoleSession:
             self._message_task = None
 
     async def _handle_message(self, kind: int, body: bytes) -> None:
-        if kind == m.TERMINATE:
-            self._client.close()
-        elif kind == m.SYNC:
-            self._is_skipping = False
-            self._client.write(m.ready_for_query(self._status))
-        elif kind == m.QUERY:
-            await self._run_handler(lambda: self._handle_query(body.rstrip(b"\0")))
-            self._client.write(m.ready_for_query(self._status))
-        elif kind == m.FLUSH or self._is_skipping:
+        if kind != m.QUERY:
+            self._client.close(None if kind == m.TERMINATE else _NOT_A_QUERY)
+            self._messages.clear()
             return
-        elif kind in _EXTENDED_HANDLERS:
-            self._is_skipping = not await self._run_handler(lambda: _EXTENDED_HANDLERS[kind](self, body))
-        else:
-            raise ProtocolViolationError(f"the admin console does not support message type {chr(kind)!r}")
-
-    async def _run_handler(self, handler: Callable[[], Awaitable[None]]) -> bool:
         try:
-            await handler()
+            await self._handle_query(body.rstrip(b"\0"))
         except ConsoleError as error:
             self._client.write(error.report.encode())
-            return False
-        return True
+        self._client.write(m.ready_for_query(self._status))
 
     async def _handle_query(self, sql: bytes) -> None:
         commands = parse_commands(sql)
         if not commands:
             self._client.write(m.message(m.EMPTY_QUERY))
         for command in commands:
-            response = await self._run_command(command, ())
-            columns = _get_columns(command)
-            self._client.write(response if columns is None else row_description(columns) + response)
+            self._client.write(await self._run_command(command))
 
-    async def _handle_parse(self, body: bytes) -> None:
-        (name, sql), _ = m.read_strings(body, 2)
-        if len(parse_commands(sql)) > 1:
-            raise ConsoleError("42601", "cannot insert multiple commands into a prepared statement")
-        self._prepared[name] = sql
-        self._client.write(m.message(m.PARSE_COMPLETE))
-
-    async def _handle_bind(self, body: bytes) -> None:
-        bind = m.read_bind(body)
-        if bind.values:
-            raise ConsoleError("08P01", "admin console commands do not accept parameters")
-        if bind.statement not in self._prepared:
-            raise ConsoleError(
-                "26000", f'prepared statement "{bind.statement.decode(errors="replace")}" does not exist'
-            )
-        sql = self._prepared[bind.statement]
-        formats = bind.result_formats
-        columns = next(map(_get_columns, parse_commands(sql)), None)
-        if columns is not None and len(formats) not in (0, 1, len(columns)):
-            text = f"bind message has {len(formats)} result formats but query has {len(columns)} columns"
-            raise ConsoleError("08P01", text)
-        self._portals[bind.portal] = sql, formats
-        self._client.write(m.message(m.BIND_COMPLETE))
-
-    async def _handle_describe(self, body: bytes) -> None:
-        kind = body[:1]
-        name = body[1:].rstrip(b"\0")
-        sql, formats = self._portals.get(name, (b"", ())) if kind == b"P" else (self._prepared.get(name, b""), ())
-        if kind == b"S":
-            self._client.write(m.message(m.PARAMETER_DESCRIPTION, struct.pack("!H", 0)))
-        columns = next(map(_get_columns, parse_commands(sql)), None)
-        self._client.write(m.message(m.NO_DATA) if columns is None else row_description(columns, formats))
-
-    async def _handle_execute(self, body: bytes) -> None:
-        (name,), _ = m.read_strings(body, 1)
-        if name not in self._portals:
-            raise ConsoleError("34000", f'portal "{name.decode(errors="replace")}" does not exist')
-        sql, formats = self._portals[name]
-        commands = parse_commands(sql)
-        self._client.write(await self._run_command(commands[0], formats) if commands else m.message(m.EMPTY_QUERY))
-
-    async def _handle_close(self, body: bytes) -> None:
-        (self._portals if body[:1] == b"P" else self._prepared).pop(body[1:].rstrip(b"\0"), None)
-        self._client.write(m.message(m.CLOSE_COMPLETE))
-
-    async def _run_command(self, command: ConsoleCommand, formats: tuple[int, ...]) -> bytes:
+    async def _run_command(self, command: ConsoleCommand) -> bytes:
         """Run a command and return its rows and CommandComplete. Raises `ConsoleError`."""
         if command.verb == "show":
-            return await self._show(command.name or "", formats) + _build_command_complete("SHOW")
-        if command.verb in _TRANSACTIONS:
-            self._status = _TRANSACTIONS[command.verb]
-            return _build_command_complete(command.tag)
-        if command.verb == "set" and is_session_setting(command.name or ""):
-            return _build_command_complete("SET")
+            return await self._show(command.table) + _build_command_complete("SHOW")
+        if command.verb == "reload":
+            return await self._reload() + _build_command_complete("RELOAD")
+        self._status = _TRANSACTIONS.get(command.verb, self._status)
+        return _build_command_complete(command.verb.upper())
+
+    async def _reload(self) -> bytes:
         if not self._is_admin:
             raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         if self._status != m.IDLE:
             hint = "Use autocommit mode; console commands cannot be rolled back."
-            raise ConsoleError("25001", f"{command.verb.upper()} cannot run inside a transaction block", hint)
-        log.info("console.command", user=self.login.user, command=command.tag, database=command.name)
-        self._command_task = asyncio.get_running_loop().create_task(self._run_admin_command(command))
-        try:
-            return await self._command_task
-        except asyncio.CancelledError:
-            if self._is_client_gone:
-                raise
-            raise ConsoleError("57014", "canceling statement due to user request") from None
-        finally:
-            self._command_task = None
+            raise ConsoleError("25001", "RELOAD cannot run inside a transaction block", hint)
+        log.info("console.command", user=self.login.user, command="RELOAD")
+        result = await self._console.reload()
+        if isinstance(result, m.ErrorReport):
+            raise ConsoleError(result.sqlstate, result.text, result.hint)
+        return _encode_notices(result)
 
-    async def _show(self, table: str, formats: tuple[int, ...]) -> bytes:
+    async def _show(self, table: str) -> bytes:
         if table == "help":
             return m.ErrorReport("NOTICE", "00000", "Console usage", HELP).encode(m.NOTICE)
         if table not in TABLES:
@@ -298,30 +179,7 @@ class ConsoleSession:
         if table in _ADMIN_ONLY_TABLES and not self._is_admin:
             raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         rows, notices = await self._console.show(table)
-        return _encode_notices(notices) + data_rows(TABLES[table], rows, formats)
-
-    async def _run_admin_command(self, command: ConsoleCommand) -> bytes:
-        try:
-            notices = await self._console.execute(command)
-        except asyncio.CancelledError:
-            if command.verb == "pause" and not self._is_client_gone:
-                with contextlib.suppress(ConsoleError):  # another session has already resumed it
-                    await self._console.execute(ConsoleCommand("resume", command.name))
-            raise
-        return _encode_notices(notices) + _build_command_complete(command.tag)
-
-
-_EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[None]]]] = {
-    m.PARSE: ConsoleSession._handle_parse,
-    m.BIND: ConsoleSession._handle_bind,
-    m.DESCRIBE: ConsoleSession._handle_describe,
-    m.EXECUTE: ConsoleSession._handle_execute,
-    m.CLOSE: ConsoleSession._handle_close,
-}
-
-
-def _get_columns(command: ConsoleCommand) -> tuple[ConsoleColumn, ...] | None:
-    return TABLES.get(command.name or "") if command.verb == "show" else None
+        return _encode_notices(notices) + row_description(TABLES[table]) + data_rows(rows)
 
 
 def _encode_notices(texts: list[str]) -> bytes:

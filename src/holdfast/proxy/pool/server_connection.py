@@ -199,7 +199,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.is_logical_walsender = False
         self.connected_at_s = time.time()
         self.is_outdated = False
-        """True if RECONNECT requires closing the connection as soon as it is idle."""
+        """True if `Reconnector` closes the connection as soon as it is idle."""
         self.catalog: object = None
         """The `CatalogCache` used to classify its statements."""
         self.has_unverified_state = False
@@ -663,14 +663,6 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             return rows
         await self.query(mark_own("rollback"))
         return None
-
-    async def reset_and_query(self, sql: str) -> list[list[bytes | None]]:
-        """Run ``DISCARD ALL`` and `query` in one round trip. Raises `ServerUnavailableError` if either fails."""
-        _, reset_report = await self._execute(m.query("DISCARD ALL") + m.query(sql))
-        rows, query_report = await self._read_result()
-        if (report := reset_report or query_report) is not None:
-            raise ServerNotReadyError(report.text)
-        return rows
 
     async def _execute(self, message: bytes) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
         """Send messages. Return the rows and the error, if any, up to the next ReadyForQuery."""
