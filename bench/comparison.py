@@ -1,84 +1,119 @@
 """Comparison of Holdfast with Patroni, PgBouncer and HAProxy on the same hosts. It needs root and the package haproxy.
 
-    python bench/comparison.py run [--rounds 1] [--systems holdfast patroni patroni-minimum] [--logs DIR]
-    python bench/comparison.py table
-    python bench/comparison.py throughput [--rounds 1] [--seconds 6] [--copy-rows 2000000]
+    python bench/comparison.py [--layouts NAME ...] [--seconds 10] [--logs DIR] [--output FILE]
 
-In each round, `run` creates a new cluster of each system on the test bed, measures its idle cost, its throughput and
-three faults, and adds the figures to --results. Delete that file to start over. `table` writes them to
-docs/comparison.md. The exit status is 1 if a write was lost. `throughput` measures only that, and the duration of COPY
-through Holdfast, and prints the medians. docs/internals/benchmarks.md describes the method.
+Creates a new cluster for each layout, and measures its idle cost, its latency and throughput, and three faults. The
+exit status is 1 if a write was lost or a layout could not be measured. `python -m tools.measure --only comparison`
+repeats and records it. docs/internals/benchmarks.md describes the method.
 """
 
 import argparse
 import asyncio
-import json
-import os
+import contextlib
 import random
 import re
 import shutil
-import statistics
-import subprocess
 import sys
-from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import idle
 import patroni_stack
 import peers
-import psutil
-from comparison_table import (
-    FAULTS,
-    PAGE,
-    RESULTS,
-    SYSTEMS,
-    WRITERS,
-    ComparisonResults,
-    FaultSample,
-    SystemRun,
-    format_median,
-    format_table,
-    insert_table,
-    read_results,
-)
-from copy_load import measure_copy
+import psycopg
+from application_host import NODES, measure_round_trip_ms, run_on_application_host, run_pgbench
 from idle import report_progress
-from patroni_stack import PARAMETERS, TIMEOUT_S, PatroniPrograms, PatroniStack
+from patroni_stack import (
+    DEFAULT_TIMERS,
+    MINIMUM_TIMERS,
+    PARAMETERS,
+    TIMEOUT_S,
+    PatroniPrograms,
+    PatroniStack,
+    PatroniTimers,
+)
+from run_result import write_result
 
 from holdfast.cluster.switchover import switch_over
+from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.checks.history_checker import check_history, find_slowest_client_ms
+from holdfast_lab.drill.errors import list_messages
 from holdfast_lab.drill.hosts import namespaces
-from holdfast_lab.drill.hosts.cluster import POSTGRES_PORT, WRITE_PORT, HostCluster, host_cluster
+from holdfast_lab.drill.hosts.cluster import SIDECAR_HOST, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import query_value, wait_until
 from holdfast_lab.drill.load.history import WriteOutcome
 from holdfast_lab.drill.load.workload import Workload
+from holdfast_lab.drill.results.measurement import Measurement
 
-TIMERS = {"patroni": patroni_stack.DEFAULT_TIMERS, "patroni-minimum": patroni_stack.MINIMUM_TIMERS}
-LOADS = {"Reads": "select-only", "TPC-B": "tpcb-like"}
-IDLE_S = 20
-"""A multiple of Patroni's `loop_wait`."""
-LOAD_S = 6
-DIRECT = "a direct connection"
+ROUND_TRIP_MS = 1.0
+LOADS = {"Read": "select-only", "TPC-B": "tpcb-like"}
+SCALE = 10
+CLIENTS = 16
+WRITERS = 12
+SWITCHOVER = "Switchover"
+CRASH = "PostgreSQL killed"
+POWER_LOSS = "Power loss"
 STEADY_WRITES = 30
 """Successive acknowledgments, about 2 s of them, after which a writer counts as served."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """A system and the place of its pooler. Without ``timers``, the system is Holdfast."""
+
+    title: str
+    has_sidecar: bool
+    timers: PatroniTimers | None = None
+
+
+LAYOUTS = {
+    "holdfast": Layout("Holdfast, virtual address", has_sidecar=False),
+    "holdfast-sidecar": Layout("Holdfast, sidecar", has_sidecar=True),
+    "patroni": Layout("Patroni, default timers", has_sidecar=False, timers=DEFAULT_TIMERS),
+    "patroni-minimum": Layout("Patroni, minimum timers", has_sidecar=False, timers=MINIMUM_TIMERS),
+    "patroni-sidecar": Layout("Patroni, minimum timers, sidecar", has_sidecar=True, timers=MINIMUM_TIMERS),
+}
+
+
+@dataclass(slots=True)
+class ComparisonResult:
+    """The results of all layouts. Each measurement and problem begins with the title of its layout."""
+
+    software: dict[str, str]
+    measurements: list[Measurement] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+
+    def add(self, layout: Layout, measurements: list[Measurement]) -> None:
+        for measurement in measurements:
+            titled = measurement.with_prefix(layout.title)
+            report_progress(str(titled))
+            self.measurements.append(titled)
+            if not titled.met:
+                self.problems.append(str(titled))
 
 
 class HoldfastStack:
     """The unchanged output of ``holdfast init``, with the interface of `PatroniStack`."""
 
+    proxy_components = ("proxies",)
+    check_period_s = 1.0
+
     def __init__(self, cluster: HostCluster) -> None:
         self.cluster = cluster
-        self.units: Mapping[str, str] = {name: unit for name, unit in idle.UNITS.items() if name != "vip"}
-        self.check_period_s = 1.0
-        self.write_dsns = cluster.write_dsns
-
-    def build_pooler_dsn(self, node: str) -> str:
-        return self.cluster.app_dsn([node], WRITE_PORT)
+        self.units = {node: dict(idle.NODE_UNITS) for node in NODES}
+        if cluster.vip is None:
+            self.dsn = cluster.sidecar_dsn
+            self.units[SIDECAR_HOST] = {"proxies": "holdfast-proxy"}
+        else:
+            self.dsn = cluster.write_dsns[0]
+            for node in NODES:
+                self.units[node]["virtual address"] = "holdfast-vip"
 
     async def install(self) -> None:
         await self.cluster.install()
+        if self.cluster.vip is not None:
+            await asyncio.to_thread(self.cluster.hosts[SIDECAR_HOST].run, "systemctl stop holdfast-proxy")
 
     async def find_primary(self) -> str | None:
         return await self.cluster.find_serving_primary()
@@ -94,7 +129,7 @@ Stack = HoldfastStack | PatroniStack
 
 
 async def wait_for_redundancy(stack: Stack) -> str:
-    """Return the primary once its commits wait for one of two standbys that have caught up. Raises SystemExit."""
+    """Return the primary once its commits wait for one of two standbys that have caught up. Raises `HoldfastError`."""
     query = """
         SELECT count(*) = 2 AND current_setting('synchronous_standby_names') LIKE 'ANY 1 %' FROM pg_stat_replication
         WHERE sync_state = 'quorum' AND state = 'streaming' AND pg_current_wal_lsn() - replay_lsn < 1e6
@@ -105,59 +140,65 @@ async def wait_for_redundancy(stack: Stack) -> str:
         return node is not None and await stack.is_healthy() and await stack.cluster.sql(query, node) == [(True,)]
 
     if not await wait_until(is_redundant, TIMEOUT_S, interval_s=1.0) or not (primary := await stack.find_primary()):
-        raise SystemExit(f"the cluster was not healthy within {TIMEOUT_S:g} s")
+        raise HoldfastError(f"the cluster was not healthy within {TIMEOUT_S:g} s")
     return primary
 
 
 async def check_parameters(cluster: HostCluster, primary: str) -> None:
-    """Raise SystemExit unless a standby has the parameters that all systems must share."""
+    """Raise `HoldfastError` unless a standby has the parameters that all systems must share."""
     # The timers of the WAL receiver matter only on a standby.
-    dsn = await cluster.reader_dsn(next(node for node in cluster.hosts if node != primary))
+    dsn = await cluster.reader_dsn(next(node for node in NODES if node != primary))
     for name, value in {**PARAMETERS, "data_checksums": "on"}.items():
         if (actual := await query_value(dsn, f"SHOW {name}", TIMEOUT_S)) != value:
-            raise SystemExit(f"{name} is {actual} instead of {value}: update patroni_stack.PARAMETERS")
+            raise HoldfastError(f"{name} is {actual} instead of {value}: update patroni_stack.PARAMETERS")
 
 
-async def measure_idle(stack: Stack) -> tuple[idle.Figures, idle.Figures]:
-    """Return the CPU time in percent of a core, and the memory in MB, by component."""
+async def measure_idle(stack: Stack, seconds: int) -> list[Measurement]:
+    """Return the CPU time and the memory of all hosts. Raises `HoldfastError`."""
     services = idle.find_host_processes(stack.cluster, stack.units)
     await asyncio.sleep(idle.SETTLE_S)
-    cpu_percent = await idle.measure_cpu_percent(services, IDLE_S)
+    cpu_percent = await idle.measure_cpu_percent(services, seconds)
+    report_progress(", ".join(f"{component} {percent:.1f} %" for component, percent in cpu_percent.items()))
     memory_mb = idle.measure_memory_mb(services)
     if idle.find_host_processes(stack.cluster, stack.units) != services:
-        raise SystemExit("a service of the idle cluster has restarted")
-    del cpu_percent[idle.TOTAL], memory_mb[idle.TOTAL]
-    return cpu_percent, memory_mb
+        raise HoldfastError("a service of the idle cluster has restarted")
+    return [
+        Measurement("Idle CPU", "note", sum(cpu_percent.values()), "% of a core"),
+        Measurement("Idle memory (PSS)", "note", memory_mb, "MB"),
+    ]
 
 
-def build_routes(stack: Stack, primary: str) -> dict[str, str]:
-    """Return connection strings by route. The route to the primary's own pooler bypasses HAProxy."""
-    return {"a standby's host": stack.write_dsns[0], "the primary's pooler": stack.build_pooler_dsn(primary)}
+def parse_figure(output: str, label: str) -> float:
+    """Return the number after ``label`` in pgbench's output."""
+    return float(re.findall(rf"{label}\s*([\d.]+)", output)[0])
 
 
-async def measure_throughput(stack: Stack, seconds: int) -> dict[str, float]:
-    """Return pgbench's transactions per second. Raises SystemExit."""
-    cluster = stack.cluster
-    await idle.run_pgbench(cluster, "--initialize", "--scale=5", dsn=stack.write_dsns[0])
-    primary = await wait_for_redundancy(stack)
-    await cluster.sql("CHECKPOINT", primary)
-    routes = build_routes(stack, primary)
-    if not await query_value(stack.build_pooler_dsn(primary), "SELECT inet_client_addr() IS NULL", TIMEOUT_S):
-        raise SystemExit("the primary's pooler does not use the Unix socket")
-    tps = {}
-    for load, script in LOADS.items():
-        options = "--no-vacuum", "--client=16", "--jobs=2", f"--builtin={script}"
-        await idle.run_pgbench(cluster, *options, "--time=2", dsn=stack.write_dsns[0])  # fills the caches
-        for route, dsn in routes.items():
-            output = await idle.run_pgbench(cluster, *options, f"--time={seconds}", dsn=dsn)
-            tps[f"{load} through {route}"] = float(re.findall(r"tps = ([\d.]+)", output)[0])
-            # The last lines include the duration of the logins, which shortens the measured period.
-            report_progress(f"{load} through {route}: {'; '.join(output.splitlines()[-2:])}")
-    return tps
+async def measure_load(stack: Stack, load: str, seconds: int) -> list[Measurement]:
+    """Return the latency of one client, and the throughput and cost of `CLIENTS`. Raises `HoldfastError`."""
+    services = idle.find_host_processes(stack.cluster, stack.units)
+    proxies = [process for process, component in services.items() if component in stack.proxy_components]
+
+    def read_proxy_cpu_s() -> float:
+        return sum(idle.read_tree_cpu_s(process, services) for process in proxies)
+
+    async def run(clients: int, duration_s: int) -> str:
+        options = "--no-vacuum", f"--builtin={LOADS[load]}", f"--client={clients}", f"--time={duration_s}"
+        return await run_pgbench(stack.cluster, stack.dsn, *options)
+
+    await run(CLIENTS, 2)  # fills the caches
+    latency_ms = parse_figure(await run(1, seconds), "latency average =")
+    before_s = read_proxy_cpu_s()
+    output = await run(CLIENTS, seconds)
+    cpu_us = 1e6 * (read_proxy_cpu_s() - before_s) / parse_figure(output, "actually processed:")
+    return [
+        Measurement(f"{load}: latency of one client", "note", latency_ms, "ms"),
+        Measurement(f"{load}: throughput of {CLIENTS} clients", "note", parse_figure(output, "tps ="), "tps"),
+        Measurement(f"{load}: CPU time of the proxies", "note", cpu_us, "µs"),
+    ]
 
 
 async def wait_for_writers(workload: Workload) -> None:
-    """Wait until every writer's last `STEADY_WRITES` writes have succeeded, counting from now. Raises SystemExit."""
+    """Wait until every writer has had `STEADY_WRITES` further successes in a row. Raises `HoldfastError`."""
     since_ms = workload.now_ms()
 
     async def is_steady() -> bool:
@@ -168,206 +209,179 @@ async def wait_for_writers(workload: Workload) -> None:
         return min(streaks) >= STEADY_WRITES
 
     if not await wait_until(is_steady, TIMEOUT_S, interval_s=0.5):
-        raise SystemExit(f"not all clients could write within {TIMEOUT_S:g} s: {workload.history.count_sqlstates()}")
+        raise HoldfastError(f"not all clients could write within {TIMEOUT_S:g} s: {workload.history.count_sqlstates()}")
 
 
 async def inject(stack: Stack, fault: str, primary: str) -> None:
-    cluster = stack.cluster
-    match fault:
-        case "switchover":
-            await stack.switch_over(primary, next(node for node in cluster.hosts if node != primary))
-        case "postgres-killed":
-            await cluster.kill_postgres(primary)
-        case "power-loss":
-            await asyncio.to_thread(cluster.hosts[primary].power_off)
-        case _:
-            raise ValueError(f"unknown fault {fault}")
+    if fault == SWITCHOVER:
+        await stack.switch_over(primary, next(node for node in NODES if node != primary))
+    elif fault == CRASH:
+        await stack.cluster.kill_postgres(primary)
+    else:
+        await asyncio.to_thread(stack.cluster.hosts[primary].power_off)
 
 
-async def measure_fault(stack: Stack, fault: str) -> FaultSample:
-    """Inject a fault under load, and compare the acknowledged writes with the primary's rows. Raises SystemExit."""
+async def write_through_fault(stack: Stack, fault: str, primary: str, workload: Workload) -> tuple[float, float, float]:
+    """Run the writers until they have recovered from a fault. Raises `HoldfastError`.
+
+    Returns the time of the fault, the duration of its injection and the time of the end, in milliseconds.
+    """
+    loop = asyncio.get_running_loop()
+
+    async def write() -> tuple[float, float, float]:
+        try:
+            await workload.setup()
+            await workload.start()
+            await wait_for_writers(workload)
+            # A cluster becomes healthy just after a periodic check, which would be the worst moment for every fault.
+            await asyncio.sleep(random.uniform(0, stack.check_period_s))
+            if workload.history.acknowledged != len(workload.history):
+                raise HoldfastError(f"writes failed before the fault: {workload.history.count_sqlstates()}")
+            fault_at_ms = workload.now_ms()
+            # Only the original loop has the operator's connections and the network in which the links are.
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(inject(stack, fault, primary), loop))
+            injection_ms = workload.now_ms() - fault_at_ms
+            await wait_for_writers(workload)
+            stopped_at_ms = workload.now_ms()
+            await workload.stop()
+        finally:
+            await workload.close()
+        return fault_at_ms, injection_ms, stopped_at_ms
+
+    return await run_on_application_host(stack.cluster, write())
+
+
+async def measure_fault(stack: Stack, fault: str) -> list[Measurement]:
+    """Inject a fault under load, and compare the acknowledged writes with the rows. Raises `HoldfastError`."""
     primary = await wait_for_redundancy(stack)
     # Patroni restarts a crashed primary, whose recovery must not include the WAL of earlier measurements.
     await stack.cluster.sql("CHECKPOINT", primary)
     workload = Workload(
-        stack.write_dsns,
+        stack.dsn,
         "",
-        run_id=fault.replace("-", "_"),
+        run_id=fault.lower().replace(" ", "_"),
         writers=WRITERS,
         block_writers=WRITERS // 2,
         rate_per_s=200,
         readers=0,
         idle=0,
     )
-    history = workload.history
-    try:
-        await workload.setup()
-        await workload.start()
-        await wait_for_writers(workload)
-        # A cluster becomes healthy just after a periodic check, which would be the worst moment for every fault.
-        await asyncio.sleep(random.uniform(0, stack.check_period_s))
-        if history.acknowledged != len(history):
-            raise SystemExit(f"writes failed before the fault: {history.count_sqlstates()}")
-        fault_at_ms = workload.now_ms()
-        await inject(stack, fault, primary)
-        injection_ms = workload.now_ms() - fault_at_ms
-        await wait_for_writers(workload)
-        stopped_at_ms = workload.now_ms()
-        await workload.stop()
-    finally:
-        await workload.close()
+    fault_at_ms, injection_ms, stopped_at_ms = await write_through_fault(stack, fault, primary, workload)
     successor = await stack.find_primary()
-    if successor is None or (successor == primary and fault != "postgres-killed"):
-        raise SystemExit(f"no other node is the primary after the fault {fault}")
+    if successor is None or (successor == primary and fault != CRASH):
+        raise HoldfastError(f"{fault}: no other node is the primary")
+    history = workload.history
+    report_progress(f"{fault}: {history.acknowledged} writes acknowledged, errors {history.count_sqlstates()}")
     rows = await workload.fetch_rows(await stack.cluster.direct_dsn(successor))
     checked = check_history(
         history, rows, fault_at_ms=fault_at_ms, stopped_at_ms=stopped_at_ms, injection_ms=injection_ms
     )
     if checked.duplicated or checked.false_errors:
-        raise SystemExit(f"writes were stored twice, or despite an error: {checked.duplicated + checked.false_errors}")
+        raise HoldfastError(
+            f"writes were stored twice, or despite an error: {checked.duplicated + checked.false_errors}"
+        )
     slowest_ms = find_slowest_client_ms(
         history, WRITERS, fault_at_ms=fault_at_ms, stopped_at_ms=stopped_at_ms, injection_ms=injection_ms
     )
-    return FaultSample(
-        stall_s=checked.rto_ms / 1000,
+    failed_writers = {write.writer for write in history if write.outcome is not WriteOutcome.ACKNOWLEDGED}
+    measurements = [
+        Measurement("no writes", "note", checked.rto_ms / 1000, "s"),
         # The stall ignores more of the former primary's late responses than a single writer's figure can.
-        slowest_client_s=max(slowest_ms, checked.rto_ms) / 1000,
-        clients_with_errors=len({write.writer for write in history if write.outcome is not WriteOutcome.ACKNOWLEDGED}),
-        errors=history.count_sqlstates(),
-        failed_connects=workload.connection_counters.failed_connects,
-        acknowledged=history.acknowledged,
-        lost=len(checked.lost),
-        has_new_primary=successor != primary,
-    )
+        Measurement("slowest client", "note", max(slowest_ms, checked.rto_ms) / 1000, "s"),
+        Measurement(f"clients with errors, of {WRITERS}", "note", len(failed_writers)),
+        Measurement("acknowledged writes lost", "invariant", len(checked.lost), at_most=0),
+    ]
+    return [measurement.with_prefix(fault) for measurement in measurements]
 
 
-async def measure_system(system: str, stack: Stack, seconds: int) -> SystemRun:
-    report_progress(f"{system}: installing")
+@contextlib.asynccontextmanager
+async def place_primary_at_address(stack: Stack) -> AsyncIterator[None]:
+    """Make the holder of the virtual address, if there is one, the primary for the block. Raises `HoldfastError`."""
+    cluster = stack.cluster
+    if cluster.vip is None:
+        yield
+        return
+    # Without a client, the address would leave the primary's host.
+    async with await psycopg.AsyncConnection.connect(stack.dsn, autocommit=True):
+        primary = await wait_for_redundancy(stack)
+        holder = await cluster.find_vip_holder()
+        if holder is not None and holder != primary:
+            await stack.switch_over(primary, holder)
+        if await wait_for_redundancy(stack) != await cluster.find_vip_holder():
+            raise HoldfastError("could not make the holder of the virtual address the primary")
+        yield
+
+
+async def measure_stack(layout: Layout, stack: Stack, seconds: int, result: ComparisonResult) -> None:
+    """Add each measurement to ``result`` as soon as it is known. Raises `HoldfastError`."""
+    cluster = stack.cluster
+    report_progress(f"{layout.title}: installing")
     await stack.install()
-    await check_parameters(stack.cluster, await wait_for_redundancy(stack))
-    report_progress(f"{system}: measuring without clients")
-    cpu_percent, memory_mb = await measure_idle(stack)
-    report_progress(f"{system}: measuring the throughput")
-    tps = await measure_throughput(stack, seconds)
-    faults = {}
-    for fault in FAULTS:
-        faults[fault] = await measure_fault(stack, fault)
-        report_progress(f"{system}, {fault}: {faults[fault]}")
-    return SystemRun(system=system, faults=faults, tps=tps, idle_cpu_percent=cpu_percent, idle_memory_mb=memory_mb)
+    await check_parameters(cluster, await wait_for_redundancy(stack))
+    idle_cost = await measure_idle(stack, 2 * seconds)
+    round_trip_ms = await measure_round_trip_ms(cluster)
+    # The steps create and fill the tables on the server, so the rows do not cross the application's link.
+    await run_pgbench(cluster, stack.dsn, "--initialize", "--init-steps=dtGvp", f"--scale={SCALE}")
+    await cluster.sql("CHECKPOINT", await wait_for_redundancy(stack))
+    result.add(
+        layout, [Measurement("Round trip between hosts", "requirement", round_trip_ms, "ms", at_least=ROUND_TRIP_MS)]
+    )
+    result.add(layout, idle_cost)
+    for load in LOADS:
+        result.add(layout, await measure_load(stack, load, seconds))
+    for fault in (SWITCHOVER, CRASH):
+        result.add(layout, await measure_fault(stack, fault))
+    async with place_primary_at_address(stack):  # the worst case for the clients
+        result.add(layout, await measure_fault(stack, POWER_LOSS))
 
 
-def describe_machine() -> str:
-    models = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()) or [os.uname().machine]
-    model = re.sub(r"\((R|TM)\)| Proc\w+", "", models[0])
-    memory_gib = psutil.virtual_memory().total / 2**30
-    return f"{len(os.sched_getaffinity(0))} cores of {model}, {memory_gib:.0f} GiB of memory"
-
-
-def read_build() -> dict[str, Any]:
-    return dict(json.loads(subprocess.check_output([sys.executable, "-m", "holdfast.cli", "version", "--json"])))
-
-
-def open_results(path: Path, cluster: HostCluster, programs: PatroniPrograms) -> ComparisonResults:
-    """Return the results to which a run is added. Raises SystemExit if they were measured under other conditions."""
-    build = read_build()
-    versions = {
-        "Holdfast": build["holdfast"] + ("" if build["proxy_compiled"] else " (proxy not compiled)"),
-        **programs.read_versions(),
-        "PostgreSQL": cluster.postgresql_version,
-        "etcd": cluster.etcd_version,
-    }
-    machine = describe_machine()
-    results = read_results(path) or ComparisonResults(machine=machine, versions=versions, runs=[])
-    if (results.machine, results.versions) != (machine, versions):
-        raise SystemExit(f"{path} is from another machine or other versions: delete it, or use --results")
-    return results
-
-
-def create_stack(system: str, cluster: HostCluster, programs: PatroniPrograms) -> Stack:
-    return PatroniStack(cluster, programs, TIMERS[system]) if system in TIMERS else HoldfastStack(cluster)
-
-
-async def record_run(system: str, programs: PatroniPrograms, options: argparse.Namespace) -> SystemRun:
-    async with host_cluster(progress=report_progress, install=False) as cluster:
-        results = open_results(options.results, cluster, programs)
-        stack = create_stack(system, cluster, programs)
+async def measure_layout(
+    name: str, programs: PatroniPrograms, options: argparse.Namespace, result: ComparisonResult
+) -> None:
+    layout = LAYOUTS[name]
+    async with host_cluster(
+        progress=report_progress,
+        install=False,
+        with_sidecar=True,
+        with_vip=layout.timers is None and not layout.has_sidecar,
+        round_trip_ms=ROUND_TRIP_MS,
+    ) as cluster:
+        result.software["PostgreSQL"] = cluster.postgresql_version
+        result.software["etcd"] = cluster.etcd_version
+        stack: Stack
+        if layout.timers is None:
+            stack = HoldfastStack(cluster)
+        else:
+            stack = PatroniStack(cluster, programs, layout.timers, has_sidecar=layout.has_sidecar)
         try:
-            run = await measure_system(system, stack, options.seconds)
+            await measure_stack(layout, stack, options.seconds, result)
         finally:
             if options.logs:
-                directory = options.logs / f"{len(results.runs) + 1}-{system}"
-                shutil.copytree(cluster.collect_logs(), directory, dirs_exist_ok=True)
-    results.runs.append(run)
-    options.results.write_text(results.model_dump_json(indent=2) + "\n")
-    return run
-
-
-async def measure_loads(
-    system: str, programs: PatroniPrograms, options: argparse.Namespace
-) -> tuple[dict[str, float], dict[tuple[str, str], float]]:
-    """Return a new cluster's throughputs and, for Holdfast, the seconds that COPY takes by load and route."""
-    async with host_cluster(progress=report_progress, install=False) as cluster:
-        stack = create_stack(system, cluster, programs)
-        report_progress(f"{system}: installing")
-        await stack.install()
-        await check_parameters(cluster, await wait_for_redundancy(stack))
-        tps = await measure_throughput(stack, options.seconds)
-        if system in TIMERS:
-            return tps, {}
-        primary = await wait_for_redundancy(stack)
-        routes = {DIRECT: cluster.app_dsn([primary], POSTGRES_PORT), **build_routes(stack, primary)}
-        return tps, await asyncio.to_thread(measure_copy, cluster.bed.postgresql.bin_dir, routes, options.copy_rows)
-
-
-def compare_throughput(programs: PatroniPrograms, options: argparse.Namespace) -> None:
-    """Print the medians of alternating runs, with Holdfast's ratio to each other system and to direct COPY."""
-    tps: dict[tuple[str, str], list[float]] = defaultdict(list)
-    copy_s: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for system in options.systems * options.rounds:
-        rates, durations = asyncio.run(measure_loads(system, programs, options))
-        for load, rate in rates.items():
-            tps[load, system].append(rate)
-        for key, duration_s in durations.items():
-            copy_s[key].append(duration_s)
-    for (load, system), samples in sorted(tps.items()):
-        line = f"{load}, {system}: {format_median(samples)} tps"
-        if system in TIMERS and (own := tps.get((load, "holdfast"))):
-            line += f"; Holdfast has {statistics.median(own) / statistics.median(samples):.2f} of that"
-        print(line)
-    for (load, route), samples in sorted(copy_s.items()):
-        ratio = statistics.median(samples) / statistics.median(copy_s[load, DIRECT])
-        print(f"{load} through {route}: {format_median(samples, 2)} s, {ratio:.2f} times the direct duration")
+                shutil.copytree(cluster.collect_logs(), options.logs / name, dirs_exist_ok=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("command", choices=("run", "table", "throughput"))
-    add("--rounds", type=int, default=1, help="runs of each system [1]")
-    add("--systems", nargs="+", choices=SYSTEMS, default=["holdfast", "patroni"], help="[holdfast patroni]")
-    add("--seconds", type=int, default=LOAD_S, help="duration of each pgbench load [%(default)s]")
-    add("--copy-rows", type=int, default=2_000_000, help="rows of each COPY of `throughput` [%(default)s]")
-    add("--results", type=Path, default=RESULTS, help="[lab/results/comparison.json]")
+    add("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS), help="[all]")
+    add("--seconds", type=int, default=10, help="duration of each load; the idle cost takes twice as long [10]")
+    add("--output", type=Path, help="write the results to this file as JSON")
     add("--logs", type=Path, help="keep the hosts' logs in this directory")
     add("--suite", default="sid", help="Debian suite from which PgBouncer is unpacked [sid]")
-    add("--mirror", default="http://deb.debian.org/debian")
+    add("--mirror", default=peers.MIRROR)
     add("--cache", type=Path, default=peers.cache_directory(), help="download directory")
     options = parser.parse_args()
-    if options.command == "table":
-        if (results := read_results(options.results)) is None:
-            parser.error(f"{options.results} does not exist: use the command run first")
-        PAGE.write_text(insert_table(PAGE.read_text(), results))
-        return
-    if options.command == "throughput" and not read_build()["proxy_compiled"]:
-        parser.error(f"the proxy is not compiled: run `python -m tools.launcher.building {sys.prefix}`")
     programs = patroni_stack.fetch_programs(options.cache.resolve(), options.mirror, options.suite)
     namespaces.enter_namespace([sys.executable, *sys.argv])
-    if options.command == "throughput":
-        compare_throughput(programs, options)
-        return
-    runs = [asyncio.run(record_run(system, programs, options)) for system in options.systems * options.rounds]
-    print(format_table(read_results(options.results)))
-    sys.exit(any(sample.lost for run in runs for sample in run.faults.values()))
+    result = ComparisonResult(programs.read_versions())
+    for name in options.layouts:
+        try:
+            asyncio.run(measure_layout(name, programs, options, result))
+        except* (HoldfastError, psycopg.Error, TimeoutError) as errors:
+            result.problems += [f"{LAYOUTS[name].title}: {message}" for message in list_messages(errors)]
+    if options.output:
+        write_result(options.output, result.measurements, result.problems, result.software)
+    sys.exit("\n".join(result.problems) or 0)
 
 
 if __name__ == "__main__":

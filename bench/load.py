@@ -4,8 +4,8 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 
 import psycopg
@@ -48,18 +48,12 @@ class PgbenchLoad:
         """Return the libpq environment variables."""
         return {**self._pgbench.environment(), "PGSSLMODE": "require" if tls else "disable", "PGGSSENCMODE": "disable"}
 
-    def run(
-        self,
-        round_number: int,
-        case: BenchCase,
-        poolers: Mapping[str, Pooler | None],
-        conditions: Callable[[], AbstractContextManager[object]] = nullcontext,
-    ) -> list[BenchSample]:
+    def run(self, round_number: int, case: BenchCase, poolers: Mapping[str, Pooler | None]) -> list[BenchSample]:
         """Run one case through each pooler (None connects directly to the primary).
 
         Each pooler gets its own pgbench process, and measurement begins after `WARM_UP_S`. `INTERLEAVED_SCRIPTS`
         alternate in time slices, so that background noise affects all poolers equally. Raises SystemExit if pgbench
-        fails. The measurement, but not the logins, runs within ``conditions``.
+        fails.
         """
         running: list[_PgbenchProcess] = []
         is_interleaved = case.script in INTERLEAVED_SCRIPTS
@@ -68,12 +62,10 @@ class PgbenchLoad:
                 running.append(self._start(round_number, case, name, pooler))
                 running[-1].wait_until_started()
                 if not is_interleaved:
-                    with conditions():
-                        running[-1].run_slice(self._seconds)
+                    running[-1].run_slice(self._seconds)
                     running[-1].stop()
             if is_interleaved:
-                with conditions():
-                    self._alternate(running)
+                self._alternate(running)
         finally:
             for process in running:
                 process.stop()

@@ -1,9 +1,13 @@
 """Patroni, PgBouncer and HAProxy on the hosts of the test bed.
 
-Every host runs all three, and an etcd member with the settings of ``holdfast init``. A client connects to any HAProxy,
-which finds the primary through Patroni's REST API, and forwards the TLS connection to the PgBouncer on that host.
+Every node runs Patroni, and an etcd member with the settings of ``holdfast init``. HAProxy runs on the application's
+host, and finds the primary through Patroni's REST API. PgBouncer pools transactions in one of two places:
+
+    client -> HAProxy -> (network) -> PgBouncer -> (Unix socket) -> PostgreSQL
+    client -> PgBouncer -> HAProxy -> (network) -> PostgreSQL
 """
 
+import asyncio
 import json
 import os
 import shutil
@@ -15,15 +19,27 @@ from pathlib import Path
 import aiohttp
 import peers
 import psycopg
+from application_host import NODES, run_on_application_host
 from psycopg import sql
+from psycopg.conninfo import make_conninfo
 
 from holdfast.core.config.connection_strings import build_connection_strings
+from holdfast.core.model.errors import HoldfastError
 from holdfast.system.security.pki import CertificateAuthority
-from holdfast_lab.drill.hosts.cluster import API_PORT, DATA_DIR, DCS_DIR, DCS_PORT, WRITE_PORT, HostCluster
+from holdfast_lab.drill.hosts.cluster import (
+    API_PORT,
+    DATA_DIR,
+    DCS_DIR,
+    DCS_PORT,
+    POSTGRES_PORT,
+    SIDECAR_HOST,
+    WRITE_PORT,
+    HostCluster,
+)
 from holdfast_lab.drill.hosts.disk import SHARED_DIR, UNIT_DIR
 from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.probes import fetch, query_value, wait_until
-from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER
+from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 
 PARAMETERS = {
     "fsync": "on",
@@ -59,7 +75,9 @@ class PatroniTimers:
 
 DEFAULT_TIMERS = PatroniTimers({"ttl": 30, "loop_wait": 10, "retry_timeout": 10}, "inter 3s fall 3 rise 2")
 """Patroni's defaults, and the intervals of the haproxy.cfg that it ships."""
-MINIMUM_TIMERS = PatroniTimers({"ttl": 20, "loop_wait": 1, "retry_timeout": 3}, "inter 1s fall 2 rise 1")
+MINIMUM_TIMERS = PatroniTimers(
+    {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}, "inter 1s fastinter 200ms fall 2 rise 1"
+)
 """The lowest values that Patroni permits ("Dynamic Configuration Settings"), and checks that keep up with them."""
 
 
@@ -100,28 +118,31 @@ def fetch_programs(cache: Path, mirror: str, suite: str) -> PatroniPrograms:
 class PatroniStack:
     """A Patroni cluster on hosts where Holdfast is not installed. ``cluster`` supplies certificates and passwords."""
 
-    def __init__(self, cluster: HostCluster, programs: PatroniPrograms, timers: PatroniTimers) -> None:
+    proxy_components = ("PgBouncer", "HAProxy")
+
+    def __init__(
+        self, cluster: HostCluster, programs: PatroniPrograms, timers: PatroniTimers, *, has_sidecar: bool
+    ) -> None:
+        """With ``has_sidecar``, PgBouncer runs on the application's host instead of the nodes."""
         self.cluster = cluster
-        self.units: Mapping[str, str] = UNITS
         self.check_period_s = float(timers.dynamic["loop_wait"])
         self._programs = programs
         self._timers = timers
-        self._hosts = list(cluster.hosts.values())
+        self._has_sidecar = has_sidecar
+        self._hosts = [cluster.hosts[node] for node in NODES]
+        self._application = cluster.hosts[SIDECAR_HOST]
+        self._pooler_hosts = [self._application] if has_sidecar else self._hosts
+        self.units = {node: {name: UNITS[name] for name in ("etcd", "Patroni")} for node in NODES}
+        self.units[SIDECAR_HOST] = {"HAProxy": UNITS["HAProxy"]}
+        for host in self._pooler_hosts:
+            self.units[host.name]["PgBouncer"] = UNITS["PgBouncer"]
         self._pooler_ca_file = cluster.bed.root / "pgbouncer-ca.crt"
-        names = cluster.proxies
-        orders = [names[first:] + names[:first] for first in range(len(names))]
-        self.write_dsns = tuple(self._build_dsn(order, _HAPROXY_PORT) for order in orders)
-
-    def _build_dsn(self, nodes: tuple[str, ...], port: int) -> str:
-        addresses = [f"{self.cluster.hosts[node].address}:{port}" for node in nodes]
-        login = (APP_USER, self.cluster.app_password)
-        return build_connection_strings(addresses, str(self._pooler_ca_file), APP_DATABASE, login=login).libpq
-
-    def build_pooler_dsn(self, node: str) -> str:
-        return self._build_dsn((node,), WRITE_PORT)
+        address = f"{LOOPBACK}:{WRITE_PORT if has_sidecar else _HAPROXY_PORT}"
+        login = (APP_USER, cluster.app_password)
+        self.dsn = build_connection_strings([address], str(self._pooler_ca_file), APP_DATABASE, login=login).libpq
 
     async def install(self) -> None:
-        """Start all services, with the first host as the primary, and create the database. Raises SystemExit."""
+        """Start all services, with the first node as the primary, and create the database. Raises `HoldfastError`."""
         programs = self._programs
         for name in ("patroni", programs.suite):
             shutil.copytree(programs.cache / name, self.cluster.bed.shared / name, symlinks=True)
@@ -133,18 +154,29 @@ class PatroniStack:
             # Patroni's own unit limits its memory in this way.
             _start_service(host, "Patroni", patroni, "Environment=MALLOC_ARENA_MAX=1 PG_MALLOC_ARENA_MAX=")
             if not await wait_until(self._has_primary, TIMEOUT_S, interval_s=0.5):
-                raise SystemExit("Patroni did not start a primary")
+                raise HoldfastError("Patroni did not start a primary")
         secret = await self._create_database()
-        # A client verifies the address of the HAProxy that it has chosen, which can lead to any PgBouncer.
+        self._start_haproxy()
+        self._start_poolers(secret)
+
+    def _start_haproxy(self) -> None:
+        host = self._application
+        host.run(f"install -d -o postgres -m 700 {_CONFIG_DIR}")
+        shutil.copy(self.cluster.directory / "operator/ca.crt", host.path(_CONFIG_DIR))
+        host.path(f"{_CONFIG_DIR}/haproxy.cfg").write_text(self._configure_haproxy())
+        _start_service(host, "HAProxy", f"{_HAPROXY.path} -db -f {_CONFIG_DIR}/haproxy.cfg")
+
+    def _start_poolers(self, secret: str) -> None:
+        # In both layouts, the clients connect to their own host, and verify that address.
         authority = CertificateAuthority.create("pgbouncer")
-        issued = authority.issue("pgbouncer", [host.address for host in self._hosts])
+        issued = authority.issue("pgbouncer", [LOOPBACK])
         self._pooler_ca_file.write_text(authority.certificate_pem)
-        pgbouncer = " ".join(programs.pgbouncer.command).replace(str(programs.cache), str(SHARED_DIR))
-        for host in self._hosts:
+        pgbouncer = " ".join(self._programs.pgbouncer.command).replace(str(self._programs.cache), str(SHARED_DIR))
+        for host in self._pooler_hosts:
+            host.path(f"{_CONFIG_DIR}/pgbouncer.ini").write_text(_configure_pgbouncer(host))
             host.path(f"{_CONFIG_DIR}/pgbouncer.pem").write_text(issued.certificate_pem + issued.key_pem)
             host.path(f"{_CONFIG_DIR}/users.txt").write_text(f'"{APP_USER}" "{secret}"\n')
             _start_service(host, "PgBouncer", f"{pgbouncer} {_CONFIG_DIR}/pgbouncer.ini")
-            _start_service(host, "HAProxy", f"{_HAPROXY.path} -db -f {_CONFIG_DIR}/haproxy.cfg")
 
     async def _create_database(self) -> str:
         """Create the application's role and database, and return the role's SCRAM secret."""
@@ -162,8 +194,6 @@ class PatroniStack:
         files["tls.pem"] = files["tls.crt"] + files["tls.key"]
         files["etcd.env"] = (source / "etcd.env").read_text().replace("/etc/holdfast", _CONFIG_DIR)
         files["patroni.yml"] = json.dumps(self._configure_patroni(host, (source / "superuser").read_text().strip()))
-        files["pgbouncer.ini"] = _configure_pgbouncer(host)
-        files["haproxy.cfg"] = self._configure_haproxy(host)
         for name, text in files.items():
             host.path(f"{_CONFIG_DIR}/{name}").write_text(text)
 
@@ -213,12 +243,13 @@ class PatroniStack:
             },
         }
 
-    def _configure_haproxy(self, host: Host) -> str:
+    def _configure_haproxy(self) -> str:
+        port = POSTGRES_PORT if self._has_sidecar else WRITE_PORT
         lines = [
             "global",
             "maxconn 100",
             "listen primary",
-            f"bind {host.address}:{_HAPROXY_PORT}",
+            f"bind {LOOPBACK}:{_HAPROXY_PORT}",
             "mode tcp",
             "retries 2",
             "timeout connect 4s",
@@ -229,7 +260,7 @@ class PatroniStack:
             "http-check expect status 200",
             f"default-server {self._timers.haproxy_checks} on-marked-down shutdown-sessions",
             f"default-server check port {API_PORT} check-ssl ca-file {_CONFIG_DIR}/ca.crt",
-            *(f"server {server.name} {server.address}:{WRITE_PORT}" for server in self._hosts),
+            *(f"server {server.name} {server.address}:{port}" for server in self._hosts),
         ]
         return "\n".join(lines) + "\n"
 
@@ -254,41 +285,74 @@ class PatroniStack:
         return await self.find_primary() is not None
 
     async def is_healthy(self) -> bool:
-        """Return True if both standbys can be promoted, and every HAProxy leads only to the primary."""
-        if len(await self._find_nodes("quorum")) != len(self._hosts) - 1:
+        """Return True if both standbys can be promoted, and HAProxy leads only to the primary."""
+        primary = await self.find_primary()
+        if primary is None or len(await self._find_nodes("quorum")) != len(NODES) - 1:
             return False
+        return await run_on_application_host(self.cluster, self._leads_only_to(primary))
+
+    async def _leads_only_to(self, node: str) -> bool:
+        """Return True if every connection through HAProxy reaches ``node``, and that is a primary."""
+        dsn = make_conninfo(self.dsn, port=_HAPROXY_PORT)
+        if self._has_sidecar:  # the certificate is then that of a node
+            dsn = make_conninfo(dsn, sslmode="verify-ca", sslrootcert=str(self.cluster.directory / "operator/ca.crt"))
+        query = "SELECT current_setting('listen_addresses') WHERE NOT pg_is_in_recovery()"
         try:
-            for dsn in self.write_dsns * len(self._hosts):  # HAProxy takes its servers in turn
-                if await query_value(dsn, "SELECT pg_is_in_recovery()"):
+            for _ in NODES:  # HAProxy takes its servers in turn
+                if await query_value(dsn, query) != self.cluster.hosts[node].address:
                     return False
         except psycopg.OperationalError, TimeoutError:
             return False
         return True
 
     async def switch_over(self, primary: str, candidate: str) -> None:
-        """Send the request of ``patronictl switchover``, and wait for its result. Raises SystemExit."""
+        """Switch over, while a PgBouncer beside the application holds its clients. Raises `HoldfastError`.
+
+        A PgBouncer on a node cannot do that, because HAProxy has to move its clients to another one.
+        """
+        if not self._has_sidecar:
+            await self._request_switchover(primary, candidate)
+            return
+        await run_on_application_host(self.cluster, self._command_pooler("PAUSE"))
+        # Patroni can answer later than HAProxy finds the new primary, so the clients do not wait for the answer.
+        resumption = run_on_application_host(self.cluster, self._resume_at(candidate))
+        await asyncio.gather(self._request_switchover(primary, candidate), resumption)
+
+    async def _resume_at(self, node: str) -> None:
+        if not await wait_until(lambda: self._leads_only_to(node), TIMEOUT_S, interval_s=0.1):
+            raise HoldfastError(f"HAProxy did not lead to {node} within {TIMEOUT_S:g} s")
+        await self._command_pooler("RESUME")
+
+    async def _command_pooler(self, command: str) -> None:
+        await query_value(make_conninfo(self.dsn, dbname="pgbouncer"), command, TIMEOUT_S)
+
+    async def _request_switchover(self, primary: str, candidate: str) -> None:
+        """Send the request of ``patronictl switchover``, and wait for its result."""
         url = f"https://{self.cluster.hosts[primary].address}:{API_PORT}/switchover"
         body = {"leader": primary, "candidate": candidate}
         async with self.cluster.http().post(url, json=body, timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as response:
             if not response.ok:
-                raise SystemExit(f"Patroni did not switch over: {await response.text()}")
+                raise HoldfastError(f"Patroni did not switch over: {await response.text()}")
 
 
 def _configure_pgbouncer(host: Host) -> str:
+    is_sidecar = host.name == SIDECAR_HOST
+    server = f"host={LOOPBACK} port={_HAPROXY_PORT}" if is_sidecar else f"host={_SOCKET_DIR} port={POSTGRES_PORT}"
     lines = [
         "[databases]",
-        f"{APP_DATABASE} = host={_SOCKET_DIR} port=5432",
+        f"{APP_DATABASE} = {server}",
         "[pgbouncer]",
-        f"listen_addr = {host.address}",
+        f"listen_addr = {LOOPBACK if is_sidecar else host.address}",
         f"listen_port = {WRITE_PORT}",
+        f"admin_users = {APP_USER}",
         "auth_type = scram-sha-256",
         f"auth_file = {_CONFIG_DIR}/users.txt",
-        "pool_mode = session",
-        "default_pool_size = 100",
+        "pool_mode = transaction",  # with sessions, PAUSE would wait for the clients to disconnect
         "server_login_retry = 0.1",  # the default of 15 s would outlast a restart of PostgreSQL
         "log_connections = 0",
         "log_disconnections = 0",
-        "server_tls_sslmode = disable",
+        f"server_tls_sslmode = {'verify-ca' if is_sidecar else 'disable'}",
+        f"server_tls_ca_file = {_CONFIG_DIR}/ca.crt",
         "client_tls_sslmode = require",
         f"client_tls_ca_file = {_CONFIG_DIR}/ca.crt",  # unused, but the hosts lack the default file
         f"client_tls_cert_file = {_CONFIG_DIR}/pgbouncer.pem",

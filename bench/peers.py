@@ -17,6 +17,7 @@ PACKAGES = (
     "libopentracing1",
 )
 """Debian packages of the programs, and of the libraries that a minimal installation lacks."""
+MIRROR = "http://deb.debian.org/debian"
 _KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 SYSTEM = Path("/")
 _BIN_DIRS = ("usr/local/sbin", "usr/sbin", "usr/bin", "sbin")

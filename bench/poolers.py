@@ -1,4 +1,4 @@
-"""Configuration and control of the measured processes: Holdfast's proxy, PgBouncer, HAProxy and the relay."""
+"""Configuration and control of the measured processes: Holdfast's proxy, PgBouncer and HAProxy."""
 
 import os
 import secrets
@@ -9,12 +9,11 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import psutil
 from peers import PeerProgram
-from results import COMPILED, HAPROXY, PGBOUNCER, RELAY, RELAY_URING
+from results import COMPILED, HAPROXY, PGBOUNCER
 
 from holdfast.core.config.toml_writer import to_toml
 from holdfast_lab.sandbox import prerequisites
@@ -27,7 +26,6 @@ SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"
 START_TIMEOUT_S = 180.0  # enough for Valgrind
 STOP_TIMEOUT_S = 10.0
-_RELAY = Path(__file__).with_name("relay.c")
 _TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -43,8 +41,6 @@ class PoolerEnvironment:
     client_limit: int
     primary_socket: Path | None = None
     """The primary's socket directory, if PgBouncer should use it. Holdfast finds it by itself."""
-    scram_secret: str | None = None
-    """The application's stored secret. With the password instead, PgBouncer may derive keys at each login."""
 
 
 class Pooler:
@@ -80,24 +76,6 @@ class Pooler:
     def memory_bytes(self) -> int:
         """Return the unique set size (USS) of the process and its children."""
         return sum(int(process.memory_full_info().uss) for process in self._process_tree())
-
-    def total_memory_bytes(self) -> int:
-        """Return the resident memory of all processes, counting the pages that they share once.
-
-        Libraries count in full, although other programs share them. The kernel's socket buffers are not included.
-        """
-        anonymous_kib = 0
-        file_kib = 0
-        for process in self._process_tree():
-            lines = Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()[1:]
-            sizes_kib = {name: int(size) for name, size, _ in map(str.split, lines)}
-            anonymous_kib += sizes_kib["Pss_Anon:"]
-            file_kib = max(file_kib, sizes_kib["Rss:"] - sizes_kib["Anonymous:"])
-        return 1024 * (anonymous_kib + file_kib)
-
-    def list_worker_pids(self) -> list[int]:
-        """Return the processes that serve clients."""
-        return [child.pid for child in self._ps_process.children()] or [self.pid]
 
     def _process_tree(self) -> list[psutil.Process]:
         return [self._ps_process, *self._ps_process.children(recursive=True)]
@@ -143,22 +121,6 @@ def copy_sources(name: str, scratch: Path) -> Path | None:
     return copy
 
 
-def compile_relay(scratch: Path) -> PeerProgram | None:
-    """Compile `relay.c`, with io_uring if liburing is installed. On failure, print why and return None."""
-    program = scratch / "relay"
-    command = ["cc", "-O2", "-o", str(program), str(_RELAY)]
-    for libraries in (["-luring"], []):
-        try:
-            result = subprocess.run([*command, *libraries], capture_output=True, text=True)
-        except OSError as error:
-            print(f"skipping {RELAY}: {error}; install a C compiler", file=sys.stderr)
-            return None
-        if result.returncode == 0:
-            return PeerProgram(program)
-    print(f"skipping {RELAY}: {result.stderr.strip()}", file=sys.stderr)
-    return None
-
-
 class PoolerLauncher:
     """Factory for pooler processes; `stop` terminates all that it started."""
 
@@ -171,19 +133,17 @@ class PoolerLauncher:
         self._ports = iter_free_ports(secrets.randbelow(2**31))
         self._running: list[Pooler] = []
 
-    def start(self, name: str, pooling: str, workers: int = 1, wrapper: Sequence[str] = ()) -> Pooler:
+    def start(self, name: str, pooling: str, wrapper: Sequence[str] = ()) -> Pooler:
         """Start a pooler, as the argument of the command ``wrapper`` if any, and wait until it accepts connections."""
         port, api_port = ports = next(self._ports), next(self._ports)
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
         environ = dict(os.environ)
         if name in self._sources:
-            command = self._configure_holdfast(directory, pooling, port, api_port, workers)
+            command = self._configure_holdfast(directory, pooling, port, api_port)
             environ["PYTHONPATH"] = str(self._sources[name])
         else:
-            configure = {PGBOUNCER: self._configure_pgbouncer, HAPROXY: self._configure_haproxy}.get(
-                name, partial(self._configure_relay, name)
-            )
+            configure = {PGBOUNCER: self._configure_pgbouncer, HAPROXY: self._configure_haproxy}[name]
             command = configure(directory, pooling, port)
             environ |= self._programs[name].environment
         owner = prerequisites.get_owner_ids(prerequisites.find_server_user()) if name == PGBOUNCER else None
@@ -207,7 +167,7 @@ class PoolerLauncher:
     def _pool_size(self, pooling: str) -> int:
         return self._pooler_env.pool_size if pooling == "transaction" else self._pooler_env.max_sessions
 
-    def _configure_holdfast(self, directory: Path, pooling: str, port: int, api_port: int, workers: int) -> list[str]:
+    def _configure_holdfast(self, directory: Path, pooling: str, port: int, api_port: int) -> list[str]:
         pooler_env = self._pooler_env
         settings = build_proxy_settings(pooler_env.cluster.layout, pooler_env.cluster.file)
         changes: dict[str, object] = {
@@ -218,8 +178,6 @@ class PoolerLauncher:
             "default_pool_size": self._pool_size(pooling),
             "max_client_conn": pooler_env.client_limit,
         }
-        if workers > 1:
-            changes["workers"] = workers
         settings = settings.model_copy(update={"proxy": settings.proxy.model_copy(update=changes)})
         config = directory / "proxy.toml"
         config.write_text(to_toml(settings, "Benchmark proxy"))
@@ -230,7 +188,7 @@ class PoolerLauncher:
         users = directory / "users.txt"
         config = directory / "pgbouncer.ini"
         users.touch(0o600)
-        secret = pooler_env.scram_secret or pooler_env.cluster.layout.read_secret("app")
+        secret = pooler_env.cluster.layout.read_secret("app")
         users.write_text(f'"{APP_USER}" "{secret}"\n')
         host = pooler_env.primary_socket or LOOPBACK
         config.write_text(
@@ -265,7 +223,3 @@ class PoolerLauncher:
             f"listen primary\n    bind {LOOPBACK}:{port}\n    server primary {LOOPBACK}:{pooler_env.primary_port}\n"
         )
         return [str(self._programs[HAPROXY].path), "-db", "-f", str(config)]
-
-    def _configure_relay(self, name: str, directory: Path, pooling: str, port: int) -> list[str]:
-        io_method = "uring" if name == RELAY_URING else "epoll"
-        return [str(self._programs[name].path), str(port), str(self._pooler_env.primary_port), io_method]

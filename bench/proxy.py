@@ -1,6 +1,6 @@
 """Benchmark of the proxy against PgBouncer and HAProxy, with pgbench.
 
-    python bench/proxy.py [--fetch] [--rounds 7] [--seconds 3] [--clients 32] [--output FILE]
+    python bench/proxy.py [--suite sid] [--rounds 7] [--seconds 3] [--clients 32] [--output FILE]
 
 Creates a temporary cluster and starts the compiled proxy and PgBouncer in front of its primary. The defaults are those
 of `holdfast init`: TLS on both sides, session pooling and the default policy. Each round runs every case (script,
@@ -9,8 +9,7 @@ because a suspended client would keep its locks. Reports throughput, latency and
 to PgBouncer in the same round (median and range). See docs/internals/benchmarks.md.
 
 Prepared statements with transaction pooling need PgBouncer 1.21. Session pooling and HAProxy are skipped above
---sessions-max clients. HAProxy, `direct` and the relays need --tls off.
-`relay` and `relay-uring` give a lower bound: a C program that only copies bytes, with epoll or io_uring.
+--sessions-max clients. HAProxy and `direct` need --tls off.
 """
 
 import argparse
@@ -26,7 +25,7 @@ from pathlib import Path
 import peers
 from load import SCRIPTS, PgbenchLoad, measure_idle_memory
 from plan import BenchPlan
-from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sources, wait_for_primary
+from poolers import PoolerEnvironment, PoolerLauncher, copy_sources, wait_for_primary
 from results import (
     BASELINE,
     COMPILED,
@@ -36,8 +35,6 @@ from results import (
     INTERPRETED,
     PGBOUNCER,
     PREVIOUS,
-    RELAY,
-    RELAY_URING,
     UNPOOLED,
     BenchCase,
     BenchRow,
@@ -45,16 +42,18 @@ from results import (
     MedianRange,
     MemorySample,
     build_rows,
+    list_measurements,
     to_json,
 )
 from rich.console import Console
 from rich.table import Table
+from run_result import write_result
 
 from holdfast_lab.sandbox.startup import temporary_cluster
 
 MODES = ("simple", "extended", "prepared")
 DEFAULT_POOLERS = (PGBOUNCER, COMPILED)
-POOLERS = (*DEFAULT_POOLERS, INTERPRETED, HAPROXY, RELAY, RELAY_URING, DIRECT)
+POOLERS = (*DEFAULT_POOLERS, INTERPRETED, HAPROXY, DIRECT)
 POOLING = ("transaction", "session")
 ON_OFF = ("off", "on")
 SPARE_CONNECTIONS = 60
@@ -107,14 +106,13 @@ def find_poolers(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str
     for name in arguments.poolers:
         if name in peers.PROGRAMS:
             program = peers.find(name, arguments.cache)
+            if name == PGBOUNCER and arguments.suite:
+                program = peers.fetch_pgbouncer(arguments.cache.resolve(), peers.MIRROR, arguments.suite)
             if program is None:
                 print(peers.format_missing_hint(name), file=sys.stderr)
             else:
                 print(f"{name}: {program.version()}", file=sys.stderr)
                 programs[name] = program
-        elif name in (RELAY, RELAY_URING):
-            if (relay := compile_relay(scratch)) is not None:
-                programs[name] = relay
         elif name in HOLDFAST_BUILDS and (copy := copy_sources(name, scratch)) is not None:
             sources[name] = copy
     if arguments.previous is not None:
@@ -141,8 +139,10 @@ def parse_args() -> argparse.Namespace:
     add("--seconds", type=int, default=3, help="duration of each case per pooler and round")
     add("--idle", type=int, default=0, help="idle connections for the memory measurement; 0 skips it")
     add("--fetch", action="store_true", help="download Debian's packages of PgBouncer and HAProxy, without installing")
-    add("--cache", type=Path, default=peers.cache_directory(), help="download directory for --fetch")
-    add("--output", type=Path, help="write the results to this file as JSON")
+    add("--suite", help="download PgBouncer from this Debian suite, such as sid, without installing it")
+    add("--cache", type=Path, default=peers.cache_directory(), help="download directory")
+    add("--samples", type=Path, help="write all samples and their statistics to this file as JSON")
+    add("--output", type=Path, help="write the figures that have a target or a use in sizing to this file as JSON")
     arguments = parser.parse_args()
     if arguments.seconds < 1 or arguments.rounds < 1:
         parser.error("--seconds and --rounds must be at least 1")
@@ -210,6 +210,9 @@ async def main() -> None:
         async with temporary_cluster(
             nodes=3, progress=lambda step: console.print(f"  {step}"), parameters=parameters, tls=arguments.tls == "on"
         ) as cluster:
+            software = {"PostgreSQL": cluster.postgresql_version}
+            if PGBOUNCER in programs:
+                software["PgBouncer"] = programs[PGBOUNCER].version().split()[1]
             leader = await wait_for_primary(cluster)
             primary_port = (await cluster.node_records())[leader].postgres_port
             primary_socket = cluster.layout.socket_dir(cluster.file, leader)
@@ -224,8 +227,10 @@ async def main() -> None:
             finally:
                 launcher.stop()
     print_results(build_rows(samples), memory, Console(width=160))
+    if arguments.samples:
+        arguments.samples.write_text(json.dumps(to_json(samples, memory), indent=2) + "\n")
     if arguments.output:
-        arguments.output.write_text(json.dumps(to_json(samples, memory), indent=2) + "\n")
+        write_result(arguments.output, list_measurements(build_rows(samples)), [], software)
 
 
 if __name__ == "__main__":

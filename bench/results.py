@@ -7,22 +7,23 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from holdfast_lab.drill.results.measurement import Measurement, make_target
+
 COMPILED = "compiled"
 INTERPRETED = "plain"
 PGBOUNCER = "pgbouncer"
 HAPROXY = "haproxy"
 DIRECT = "direct"
 """Names of the measured targets. "plain" is the uncompiled proxy; "direct" connects without a proxy."""
-RELAY = "relay"
-RELAY_URING = "relay-uring"
-"""The minimal TCP relay `relay.c`, with epoll and with io_uring."""
 PREVIOUS = "previous"
 """The proxy of another revision. If it is measured, it replaces `BASELINE` in the ratios of each case."""
 HOLDFAST_BUILDS = (COMPILED, INTERPRETED)
-UNPOOLED = (HAPROXY, RELAY, RELAY_URING, DIRECT)
+UNPOOLED = (HAPROXY, DIRECT)
 """Targets that need one server connection per client and are not measured with TLS."""
 BASELINE = PGBOUNCER
 """The denominator of all ratios."""
+TARGET_RATIOS = {"select-only": 0.9, "tpcb": 0.9, "insert": 0.8}
+"""The compiled proxy's throughput relative to `BASELINE`, by script."""
 
 _FIELDS = 6  # per line of the pgbench log: client, transaction, latency, script, second, microsecond
 
@@ -155,8 +156,24 @@ def build_rows(samples: Sequence[BenchSample]) -> list[BenchRow]:
     return rows
 
 
+def list_measurements(rows: Iterable[BenchRow]) -> list[Measurement]:
+    """Return the CPU time of the compiled proxy and of PgBouncer, and the ratio of their throughputs."""
+    measurements = []
+    for row in rows:
+        script = row.case.script
+        if row.pooler == PGBOUNCER:
+            measurements.append(Measurement(f"{script}: CPU time of PgBouncer", "note", row.cpu_us, "µs"))
+        elif row.pooler == COMPILED:
+            ratio = None if row.tps_ratio is None else row.tps_ratio.median
+            measurements += [
+                Measurement(f"{script}: CPU time of Holdfast", "note", row.cpu_us, "µs"),
+                make_target(f"{script}: throughput", ratio, "× PgBouncer", at_least=TARGET_RATIOS[script]),
+            ]
+    return measurements
+
+
 def to_json(samples: Sequence[BenchSample], memory: Sequence[MemorySample]) -> dict[str, Any]:
-    """Return the content of the output file; see docs/internals/benchmarks.md for its format."""
+    """Return the content of the file of ``--samples``. ``cells`` are Holdfast's rows, and ``peers`` the others."""
     rows = build_rows(samples)
     bases = {entry.tls: entry.bytes_per_connection for entry in memory if entry.pooler == BASELINE}
     return {

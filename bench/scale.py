@@ -1,10 +1,10 @@
 """Benchmark of failover, rejoin, status, login and idle CPU time with much data, or many databases, tables or roles.
 
-    python bench/scale.py [--sizes NAME ...] [--fraction 1] [--rounds 3] [--seconds 60] [--output DIR]
+    python bench/scale.py [--sizes NAME ...] [--fraction 1] [--rounds 3] [--seconds 60] [--logs DIR] [--output FILE]
 
 Each size gets a new cluster from the output of `holdfast init`, with TLS and default settings. A row of a Markdown
 table is printed after each size, with ratios to the size `small`. The size `data` needs 40 GB of disk space. Exits with
-status 1 if a drill's check fails, or if the ratio of the crash stall or of the total idle CPU time exceeds the target.
+status 1 if a drill's check fails. The ratios of the crash stall and of the total idle CPU time have a target.
 docs/internals/benchmarks.md describes the method.
 """
 
@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psycopg
-from idle import find_host_processes, measure_settled_percent, report_progress
+from idle import NODE_UNITS, SETTLE_S, find_host_processes, measure_cpu_percent, report_progress
+from run_result import write_result
 
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.event import Event
@@ -31,6 +32,7 @@ from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import query_value, wait_until
 from holdfast_lab.drill.observer import NullObserver
 from holdfast_lab.drill.options import DrillOptions
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.results.result import DrillResult
 from holdfast_lab.drill.runner import run_drill
 from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
@@ -48,11 +50,12 @@ LOAD = WorkloadSpec(
 )
 """Half of the writers use transaction blocks, whose interrupted commits the proxy has to look up."""
 STALL = "Crash stall (s)"
+SALVAGE = "Rejoin with salvage (s)"
 TOTAL_CPU = "Total, with etcd"
 COLUMNS = {
     STALL: ".2f",
     "Rejoin (s)": ".1f",
-    "Rejoin with salvage (s)": ".1f",
+    SALVAGE: ".1f",
     "`status` (s)": ".2f",
     "First login (ms)": ".0f",
     "Login (ms)": ".0f",
@@ -195,8 +198,9 @@ async def run_hourly_checks(cluster: HostCluster) -> None:
 
 
 async def measure_idle(cluster: HostCluster, seconds: float) -> dict[str, float]:
-    services = find_host_processes(cluster)
-    return await measure_settled_percent(services, seconds)
+    services = find_host_processes(cluster, dict.fromkeys(cluster.hosts, NODE_UNITS))
+    await asyncio.sleep(SETTLE_S)
+    return await measure_cpu_percent(services, seconds)
 
 
 async def measure_cluster(cluster: HostCluster, options: argparse.Namespace) -> Figures:
@@ -218,7 +222,7 @@ async def measure_cluster(cluster: HostCluster, options: argparse.Namespace) -> 
         login_ms,
         cpu["agents"] + cpu["proxies"],
         cpu["PostgreSQL"],
-        cpu["total"],
+        sum(cpu.values()),
     )
     return dict(zip(COLUMNS, figures, strict=True))
 
@@ -230,8 +234,8 @@ async def measure_size(name: str, amount: int, options: argparse.Namespace) -> F
             report_progress(f"loaded the size {name} in {load_s:.0f} s")
             return await measure_cluster(cluster, options)
         finally:
-            if options.output:
-                shutil.copytree(cluster.collect_logs(), options.output / name, dirs_exist_ok=True)
+            if options.logs:
+                shutil.copytree(cluster.collect_logs(), options.logs / name, dirs_exist_ok=True)
 
 
 def print_row(*cells: str) -> None:
@@ -243,13 +247,23 @@ def format_figure(column: str, figures: Figures, small: Figures | None) -> str:
     return text if small is None else f"{text} ({figures[column] / small[column]:.2f}x)"
 
 
+def list_measurements(figures: Figures, small: Figures | None) -> Iterator[Measurement]:
+    """Yield the main figures of a size, with targets for their ratios to ``small`` if that has been measured."""
+    yield Measurement("crash stall", "note", figures[STALL], "s")
+    yield Measurement("rejoin with salvage", "note", figures[SALVAGE], "s")
+    if small is not None:
+        for name, column in (("relative crash stall", STALL), ("relative idle CPU", TOTAL_CPU)):
+            yield make_target(name, figures[column] / small[column], "× small", at_most=TARGET_RATIO)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sizes", nargs="+", choices=SIZES, default=list(SIZES), help="ratios need `small` [all]")
     parser.add_argument("--fraction", type=float, default=1.0, help="load only this fraction of each size [1]")
     parser.add_argument("--rounds", type=int, default=3, help="crashes for the stall and the rejoin [3]")
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of the idle measurement [60]")
-    parser.add_argument("--output", type=Path, help="keep the hosts' logs in this directory")
+    parser.add_argument("--logs", type=Path, help="keep the hosts' logs in this directory")
+    parser.add_argument("--output", type=Path, help="write the main figures to this file as JSON")
     options = parser.parse_args()
     if min(options.fraction, options.rounds, options.seconds) <= 0:
         parser.error("--fraction, --rounds and --seconds must be positive")
@@ -258,6 +272,7 @@ def main() -> None:
     print_row(*["---"] * (len(COLUMNS) + 1))
     small = None
     problems = []
+    measurements = []
     for name in (name for name in SIZES if name in options.sizes):
         amount = math.ceil(SIZES[name].amount * options.fraction)
         title = SIZES[name].title.format(amount)
@@ -268,11 +283,13 @@ def main() -> None:
             problems.append(f"{title}: {error}")
             continue
         print_row(title, *(format_figure(column, figures, small) for column in COLUMNS))
+        measurements += [measurement.with_prefix(title) for measurement in list_measurements(figures, small)]
         if name == "small":
             small = figures
-        for column in (STALL, TOTAL_CPU):
-            if small is not None and figures[column] > TARGET_RATIO * small[column]:
-                problems.append(f'{title}: "{column}" exceeds {TARGET_RATIO} times that of the small database')
+    for measurement in measurements:
+        print(measurement)
+    if options.output:
+        write_result(options.output, measurements, problems, {})
     sys.exit("\n".join(problems) or 0)
 
 

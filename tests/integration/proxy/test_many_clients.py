@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from raw_clients import ClientSwarm
 
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
+from tests.support.raw_clients import ClientSwarm
 
 pytestmark = pytest.mark.live
 

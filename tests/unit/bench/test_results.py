@@ -14,6 +14,7 @@ from results import (
     MemorySample,
     build_rows,
     compute_ratios,
+    list_measurements,
     parse_pgbench_log,
     percentile,
     summarize,
@@ -117,3 +118,11 @@ def test_json_output_has_cells_peers_memory_and_samples() -> None:
     assert all(entry["script"] == "select-only" and "case" not in entry for entry in written["samples"])
     alone = json.loads(json.dumps(to_json([sample(INTERPRETED, 0, 1, 1)], [])))
     assert alone["cells"][0]["cpu_ratio"] is None
+
+
+def test_published_figures_are_medians_with_a_target_for_the_ratio() -> None:
+    assert [str(measurement) for measurement in list_measurements(build_rows(ROUNDS))] == [
+        "select-only: CPU time of PgBouncer: 40 µs",
+        "select-only: CPU time of Holdfast: 30 µs",
+        "select-only: throughput: 1.1 × PgBouncer (target ≥ 0.9 × PgBouncer: met)",
+    ]

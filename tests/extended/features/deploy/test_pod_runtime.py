@@ -15,7 +15,6 @@ import aiohttp
 import psutil
 import psycopg
 import pytest
-from cpu_limit import find_controller, limit_each
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
@@ -26,6 +25,7 @@ from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.tls import PROXY_NAME
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.sandbox.etcd_installation import find_etcd
+from tests.support.cpu_limit import find_controller, limit_each
 from tests.support.installations import any_bin_dir
 from tests.support.ports import free_port
 from tests.support.tls import write_credentials

@@ -3,7 +3,8 @@
 from pathlib import Path
 
 import pytest
-from cpu_limit import CpuController, find_controller
+
+from tests.support.cpu_limit import CpuController, find_controller
 
 
 def find(root: Path, membership: str) -> CpuController:

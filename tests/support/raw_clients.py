@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import resource
 import secrets
 import select
 import socket
@@ -17,22 +16,7 @@ from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
 from holdfast.core.pgwire.startup import TLS_REQUEST
 
-SPARE_FILES = 200
-"""File descriptors needed in addition to the client connections."""
 _RECEIVE_BYTES = 65536
-
-
-def raise_file_limit(connections: int) -> None:
-    """Raise RLIMIT_NOFILE for this process and its children. Raises SystemExit if the hard limit is too low."""
-    needed = connections + SPARE_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard != resource.RLIM_INFINITY and hard < needed:
-        raise SystemExit(
-            f"{connections} connections need {needed} open files, but the hard limit is {hard}: raise it (as root: "
-            f"prlimit --pid $$ --nofile={needed}:{needed}, or LimitNOFILE= in the service), or use fewer clients"
-        )
-    if soft != resource.RLIM_INFINITY and soft < needed:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
 
 @dataclass(frozen=True, slots=True)
