@@ -136,6 +136,7 @@ nav:
       - concepts/architecture.md
       - concepts/guarantees.md
       - comparison.md
+      - measurements.md
       - concepts/durability.md
       - concepts/inventory.md
       - concepts/failure-detection.md
@@ -185,7 +186,6 @@ nav:
       - internals/drills.md
       - internals/shop-drills.md
       - internals/benchmarks.md
-      - internals/missed-targets.md
       - internals/development.md
       - internals/formats.md
       - internals/packages.md

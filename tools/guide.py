@@ -12,7 +12,6 @@ The hook replaces these lines in any page:
 import ast
 import json
 import re
-import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -132,4 +131,3 @@ def store_results(files: list[Path], machine: str) -> None:
                 result.machine = machine
                 text = _RESULT.dump_json(result, exclude_defaults=True).decode()
                 (RESULTS / f"{result.name}.json").write_text(text + "\n")
-                sys.stdout.write(f"{result.name}: {result.status}\n")
