@@ -22,9 +22,11 @@ async def run_on_application_host[Result](cluster: HostCluster, work: Coroutine[
     """Run ``work`` with the network of that host. It gets a thread and an event loop of its own for this."""
     loop = asyncio.new_event_loop()
     task = loop.create_task(work)
-    thread = asyncio.ensure_future(asyncio.to_thread(cluster.hosts[SIDECAR_HOST].call, loop.run_until_complete, task))
+    host = cluster.hosts[SIDECAR_HOST]
+    thread = asyncio.create_task(asyncio.to_thread(host.call, loop.run_until_complete, task))
     try:
-        return await asyncio.shield(thread)
+        await asyncio.shield(thread)
+        return task.result()
     finally:
         loop.call_soon_threadsafe(task.cancel)
         await asyncio.wait([thread])
