@@ -132,6 +132,7 @@ nav:
       - concepts/architecture.md
       - concepts/guarantees.md
       - comparison.md
+      - measurements.md
       - concepts/durability.md
       - concepts/inventory.md
       - concepts/failure-detection.md
