@@ -20,6 +20,7 @@ EQUIVALENTS = {
 REMOVED_COMMANDS = {
     "check consistency": "Use pg_amcheck and pg_checksums: see `holdfast manual admin/consistency`.",
     "config import-pgbouncer": "See the table of equivalent settings in `holdfast manual admin/pgbouncer`.",
+    "migrate check": "Use `holdfast migrate run --dry-run`: see `holdfast manual admin/migrations`.",
     "traffic queries": "Use `holdfast traffic activity`, or pg_stat_statements: see `holdfast manual admin/advice`.",
 }
 """The alternative to each subcommand that an earlier release had."""
