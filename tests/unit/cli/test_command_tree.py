@@ -96,6 +96,7 @@ def test_unknown_command_gets_a_suggestion(line: str, path: str) -> None:
         ("check consistency", "pg_amcheck"),
         ("check consistency n2 --indexes", "pg_amcheck"),
         ("config import-pgbouncer pgbouncer.ini", "admin/pgbouncer"),
+        ("migrate check change.sql", "admin/migrations"),
         ("traffic queries --sort io", "pg_stat_statements"),
     ],
 )
