@@ -102,7 +102,10 @@ def _list_children(table: CommandTable, name: str) -> list[str]:
 
 
 def _find_command(table: CommandTable, name: str) -> click.Command | None:
-    if _list_children(table, name):
+    from holdfast.cli.suggestions import REMOVED_COMMANDS
+
+    had_children = name in table.functions and any(path.startswith(f"{name} ") for path in REMOVED_COMMANDS)
+    if had_children or _list_children(table, name):
         return _keep_whole_summaries(_TaskGroup(table, name))
     return _keep_whole_summaries(_load(table, name)) if name in table.functions else None
 
