@@ -43,6 +43,7 @@ _RULES: Final[tuple[Callable[[ClusterFacts], Iterable[Finding]], ...]] = (
     capacity_rules.check_write_headroom,
     capacity_rules.check_partitioning,
 )
+"""The rules that `evaluate` runs. A function that is not listed here reports nothing."""
 _TABLE_CHECKS: Final = (
     Check.AUTOVACUUM_DISABLED,
     Check.VACUUM_DEBT,
@@ -51,6 +52,7 @@ _TABLE_CHECKS: Final = (
     Check.HOT_ROWS,
     Check.PARTITIONING,
 )
+"""The checks that are reported as unknown if the tables of a database cannot be read."""
 
 OpenReader = Callable[[str], Awaitable[FactReader]]
 

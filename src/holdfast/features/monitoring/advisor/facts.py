@@ -97,6 +97,7 @@ class Table(Relation):
     multixact_age: int
     updates: int
     writes: int
+    """Rows inserted, updated or deleted since the statistics were reset. ``updates`` is a part of it."""
 
 
 @dataclass(frozen=True, slots=True)
