@@ -56,7 +56,7 @@ class QuarantineMode(StrEnum):
     PROBATION = "probation"
     """Each proxy admits one at a time, and gradually more while they succeed."""
     REFUSED = "refused"
-    """Rejected until the operator releases them."""
+    """Rejected until `quarantine_duration_s` has passed, or the operator releases them."""
     OFF = "off"
 
 
@@ -145,8 +145,8 @@ class Policy(validation.DynamicSettings, Extensible):
     max_staleness_s_by_query: dict[str, Annotated[int, Field(ge=1, le=31_536_000)]] = Field({}, max_length=1000)
     """Accepted age of a cached result by query fingerprint. The query can specify a lower one."""
     commit_tracking: bool = True
-    """Add a token to the COMMIT of each block, so that the proxy can report the outcome of an interrupted commit. It
-    needs `proxy.agent_token_file`."""
+    """Add a token to the COMMIT of a block and to an autocommit write, so that the proxy can report the outcome of an
+    interrupted commit. It needs `proxy.agent_token_file`."""
     transaction_replay: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose interrupted transactions the proxy replays even if the catalog does not show that to be safe: a
     list of `ROLE`, `ROLE@DATABASE`, `@DATABASE` or `*`. Their transactions must have no effects outside the database.
