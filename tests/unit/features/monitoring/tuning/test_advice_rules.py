@@ -515,3 +515,7 @@ async def test_paced_checks_work_a_fifth_of_the_time_after_ten_seconds(
     await asyncio.sleep(5)
     await advice.collect_facts(build(), "n2", returning(lambda database: reader), is_paced=is_paced)
     assert began_s == times_s
+
+
+def test_every_rule_is_run() -> None:
+    assert set(advice._RULES) == set(RULES)
