@@ -378,7 +378,9 @@ def main() -> None:
         try:
             asyncio.run(measure_layout(name, programs, options, result))
         except* (HoldfastError, psycopg.Error, TimeoutError) as errors:
-            result.problems += [f"{LAYOUTS[name].title}: {message}" for message in list_messages(errors)]
+            for message in list_messages(errors):
+                report_progress(f"{LAYOUTS[name].title} failed: {message}")
+                result.problems.append(f"{LAYOUTS[name].title}: {message}")
     if options.output:
         write_result(options.output, result.measurements, result.problems, result.software)
     sys.exit("\n".join(result.problems) or 0)
