@@ -1,4 +1,4 @@
-"""Comparison of Holdfast with Patroni, PgBouncer and HAProxy on the same hosts. It needs root and the package haproxy.
+"""Comparison of Holdfast with Patroni, PgBouncer and HAProxy on the same hosts. It needs root.
 
     python bench/comparison.py [--layouts NAME ...] [--seconds 10] [--logs DIR] [--output FILE]
 
@@ -371,6 +371,10 @@ def main() -> None:
     add("--mirror", default=peers.MIRROR)
     add("--cache", type=Path, default=peers.cache_directory(), help="download directory")
     options = parser.parse_args()
+    if "holdfast" in options.layouts and not all(
+        shutil.which(name, path="/usr/sbin") for name in ("keepalived", "nft")
+    ):
+        parser.error("the virtual address needs further programs: install the packages keepalived and nftables")
     programs = patroni_stack.fetch_programs(options.cache.resolve(), options.mirror, options.suite)
     namespaces.enter_namespace([sys.executable, *sys.argv])
     result = ComparisonResult(programs.read_versions())
