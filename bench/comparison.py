@@ -189,7 +189,10 @@ async def measure_load(stack: Stack, load: str, seconds: int) -> list[Measuremen
     latency_ms = parse_figure(await run(1, seconds), "latency average =")
     before_s = read_proxy_cpu_s()
     output = await run(CLIENTS, seconds)
-    cpu_us = 1e6 * (read_proxy_cpu_s() - before_s) / parse_figure(output, "actually processed:")
+    transactions = parse_figure(output, "actually processed:")
+    if not transactions:
+        raise HoldfastError(f"the logins of pgbench took all of its {seconds} s: raise --seconds")
+    cpu_us = 1e6 * (read_proxy_cpu_s() - before_s) / transactions
     return [
         Measurement(f"{load}: latency of one client", "note", latency_ms, "ms"),
         Measurement(f"{load}: throughput of {CLIENTS} clients", "note", parse_figure(output, "tps ="), "tps"),
