@@ -1,4 +1,4 @@
-"""Comparison of Holdfast with Patroni, PgBouncer and HAProxy on the same hosts. It needs root and the package haproxy.
+"""Comparison of Holdfast with Patroni, PgBouncer and HAProxy on the same hosts. It needs root.
 
     python bench/comparison.py [--layouts NAME ...] [--seconds 10] [--logs DIR] [--output FILE]
 
@@ -189,7 +189,10 @@ async def measure_load(stack: Stack, load: str, seconds: int) -> list[Measuremen
     latency_ms = parse_figure(await run(1, seconds), "latency average =")
     before_s = read_proxy_cpu_s()
     output = await run(CLIENTS, seconds)
-    cpu_us = 1e6 * (read_proxy_cpu_s() - before_s) / parse_figure(output, "actually processed:")
+    transactions = parse_figure(output, "actually processed:")
+    if not transactions:
+        raise HoldfastError(f"the logins of pgbench took all of its {seconds} s: raise --seconds")
+    cpu_us = 1e6 * (read_proxy_cpu_s() - before_s) / transactions
     return [
         Measurement(f"{load}: latency of one client", "note", latency_ms, "ms"),
         Measurement(f"{load}: throughput of {CLIENTS} clients", "note", parse_figure(output, "tps ="), "tps"),
@@ -371,6 +374,10 @@ def main() -> None:
     add("--mirror", default=peers.MIRROR)
     add("--cache", type=Path, default=peers.cache_directory(), help="download directory")
     options = parser.parse_args()
+    if "holdfast" in options.layouts and not all(
+        shutil.which(name, path="/usr/sbin") for name in ("keepalived", "nft")
+    ):
+        parser.error("the virtual address needs further programs: install the packages keepalived and nftables")
     programs = patroni_stack.fetch_programs(options.cache.resolve(), options.mirror, options.suite)
     namespaces.enter_namespace([sys.executable, *sys.argv])
     result = ComparisonResult(programs.read_versions())
@@ -378,7 +385,9 @@ def main() -> None:
         try:
             asyncio.run(measure_layout(name, programs, options, result))
         except* (HoldfastError, psycopg.Error, TimeoutError) as errors:
-            result.problems += [f"{LAYOUTS[name].title}: {message}" for message in list_messages(errors)]
+            for message in list_messages(errors):
+                report_progress(f"{LAYOUTS[name].title} failed: {message}")
+                result.problems.append(f"{LAYOUTS[name].title}: {message}")
     if options.output:
         write_result(options.output, result.measurements, result.problems, result.software)
     sys.exit("\n".join(result.problems) or 0)
