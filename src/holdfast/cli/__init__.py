@@ -173,10 +173,6 @@ class _TaskGroup(_LazyGroup):
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
-        from holdfast.cli.suggestions import REMOVED_COMMANDS
-
-        if args and (path := f"{self.name} {args[0]}") in REMOVED_COMMANDS:
-            raise click.UsageError(f"The command `holdfast {path}` was removed. {REMOVED_COMMANDS[path]}")
         if self.default_command is None or (args and args[0] in self._children):
             return super().make_context(info_name, args, parent, **extra)
         return self.default_command.make_context(info_name, args, parent, **extra)
@@ -186,6 +182,12 @@ class _RootGroup(_LazyGroup):
     """The top-level commands, which are imported on first use."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if len(args) > 1 and not ctx.resilient_parsing:
+            from holdfast.cli.suggestions import REMOVED_COMMANDS
+
+            path = " ".join(args[:2]).partition("=")[0]
+            if path in REMOVED_COMMANDS:
+                raise click.UsageError(f"The command `holdfast {path}` was removed. {REMOVED_COMMANDS[path]}")
         if args[:1] == ["--version"]:
             args = ["version", *args[1:]]
         return super().parse_args(ctx, args)

@@ -17,13 +17,18 @@ EQUIVALENTS = {
 }
 """Commands by their names in ``patronictl``, and by other likely guesses."""
 
+_UNFINISHED_IMPORT = "To end an import that version 0.3.0 began, see `holdfast manual admin/import`."
 REMOVED_COMMANDS = {
+    "adopt --from": "Use pg_dump or a subscription: see `holdfast manual admin/import`.",
+    "adopt abort": _UNFINISHED_IMPORT,
+    "adopt cutover": _UNFINISHED_IMPORT,
+    "adopt status": _UNFINISHED_IMPORT,
     "check consistency": "Use pg_amcheck and pg_checksums: see `holdfast manual admin/consistency`.",
     "config import-pgbouncer": "See the table of equivalent settings in `holdfast manual admin/pgbouncer`.",
     "migrate check": "Use `holdfast migrate run --dry-run`: see `holdfast manual admin/migrations`.",
     "traffic queries": "Use `holdfast traffic activity`, or pg_stat_statements: see `holdfast manual admin/advice`.",
 }
-"""The alternative to each subcommand that an earlier release had."""
+"""The alternative to each command that an earlier release had, by its first two arguments."""
 
 LAB_COMMANDS = ("demo", "down", "lab", "up")
 """Commands in the manual that exist only with pg-holdfast-lab."""

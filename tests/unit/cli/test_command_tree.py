@@ -93,9 +93,15 @@ def test_unknown_command_gets_a_suggestion(line: str, path: str) -> None:
 @pytest.mark.parametrize(
     ("line", "alternative"),
     [
+        ("adopt --from postgresql://source", "pg_dump"),
+        ("adopt --from=postgresql://source", "pg_dump"),
+        ("adopt abort", "admin/import"),
+        ("adopt cutover", "admin/import"),
+        ("adopt status", "admin/import"),
         ("check consistency", "pg_amcheck"),
         ("check consistency n2 --indexes", "pg_amcheck"),
         ("config import-pgbouncer pgbouncer.ini", "admin/pgbouncer"),
+        ("migrate check V7__orders.sql", "migrate run --dry-run"),
         ("traffic queries --sort io", "pg_stat_statements"),
     ],
 )
