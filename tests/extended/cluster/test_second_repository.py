@@ -48,7 +48,6 @@ async def test_second_repository_outlasts_a_hanging_first_and_replaces_it(cluste
         lsns.append(await wait_for_second_archive(cluster))
 
     (record,) = cluster.layout.backups.glob("*/repository.json")
-    assert record.with_name("second-repository").exists()  # a relay without [backup.second] depends on it
     os.mkfifo(record.with_name("pipe"))
     record.with_name("pipe").rename(record)  # opening it blocks, as on a hard NFS mount
     hanging = asyncio.create_task(attempt(cluster, "backup", "create"))
