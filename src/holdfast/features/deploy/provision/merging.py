@@ -1,5 +1,6 @@
 """Three-way merge of a generated file with the operator's edits."""
 
+from collections.abc import Iterator
 from difflib import SequenceMatcher
 
 
@@ -14,7 +15,9 @@ def merge_lines(base: str, edited: str, generated: str) -> str | None:
     edits = _list_changes(lines, edited.splitlines())
     deleted = {(start, end) for start, end, replacement in edits if not replacement}
     updates = [change for change in _list_changes(lines, generated.splitlines()) if change[:2] not in deleted]
-    changes = dict.fromkeys(edits + updates)
+    # Without its header, a setting that the operator has added would move to the preceding section.
+    kept = {(header, header + 1, ()) for header in _find_edited_sections(lines, edits)}
+    changes = dict.fromkeys(edits + [change for change in updates if change not in kept])
     merged: list[str] = []
     position = 0
     # The sort is stable, so a line that the operator has appended to a section precedes a new section.
@@ -24,6 +27,15 @@ def merge_lines(base: str, edited: str, generated: str) -> str | None:
         merged += [*lines[position:start], *replacement]
         position = end
     return "\n".join([*merged, *lines[position:], ""])
+
+
+def _find_edited_sections(lines: list[str], edits: list[tuple[int, int, tuple[str, ...]]]) -> Iterator[int]:
+    """Yield the index in ``lines`` of the header of each section in which ``edits`` write a setting."""
+    headers = [index for index, line in enumerate(lines) if line.startswith("[")]
+    for start, _, replacement in edits:
+        first = next((line for line in map(str.strip, replacement) if line and not line.startswith("#")), None)
+        if first is not None and not first.startswith("["):
+            yield from [header for header in headers if header < start][-1:]
 
 
 def _list_changes(old: list[str], new: list[str]) -> list[tuple[int, int, tuple[str, ...]]]:

@@ -120,6 +120,8 @@ class _Planner:
         self._previous = plan.previous or plan.inventory
         self._former_hosts = {host.name: host for host in (*self._previous.hosts, *self._previous.removed_hosts)}
         self._generated: dict[str, str] = json.loads(files.get(GENERATED_FILE, "{}"))
+        # A directory of 0.3.0 keeps its default HBA rules. Others would admit more logins, and conflict with edits.
+        self._has_local_rule = plan.previous is None or any('"local all ' in text for text in self._generated.values())
         self._issuer = self._load_issuer()
 
     def update_files(self) -> None:
@@ -373,7 +375,7 @@ class _Planner:
         former = {}
         if self._before and GENERATED_FILE not in self._before and (old := self._former_hosts.get(host.name)):
             former = self._find_former_files(old, runs_etcd=runs_etcd)
-        for name, text in rendering.render_host(inventory, host, services).items():
+        for name, text in rendering.render_host(inventory, host, services, has_local_rule=self._has_local_rule).items():
             self._merge(f"{prefix}/{name}", text, former.get(name, text))
         if self._shares_hba and host.kind == "node":
             self._inherit_hba(host)
@@ -418,7 +420,8 @@ class _Planner:
         hosts = self._previous.hosts
         candidates = []
         while host in hosts:
-            candidates.append(rendering.render_host(self._previous.model_copy(update={"hosts": hosts}), host, services))
+            inventory = self._previous.model_copy(update={"hosts": hosts})
+            candidates.append(rendering.render_host(inventory, host, services, has_local_rule=self._has_local_rule))
             hosts = hosts[:-1]
         return min(candidates, key=count_missing_lines, default={})
 

@@ -62,13 +62,16 @@ def list_host_secrets(inventory: Inventory, host: Host) -> tuple[str, ...]:
     return (*_HOST_SECRETS[host.kind], *(inventory.backup_files if host.kind == "node" else ()))
 
 
-def render_host(inventory: Inventory, host: Host, services: Sequence[str]) -> dict[str, str]:
-    """Return the configuration files and the units of a host. They contain no secret."""
+def render_host(inventory: Inventory, host: Host, services: Sequence[str], *, has_local_rule: bool) -> dict[str, str]:
+    """Return the configuration files and the units of a host. They contain no secret.
+
+    With ``has_local_rule``, the default HBA rules admit logins on the Unix socket.
+    """
     files = {"config/holdfast.toml": _render("holdfast.toml", inventory, host)} if host in inventory.voters else {}
     for service in services:
         name = "etcd.env" if service == "etcd" else f"{service}.toml"
         directory = service if service in ("helper", "vip") else "config"
-        files[f"{directory}/{name}"] = _render(name, inventory, host)
+        files[f"{directory}/{name}"] = _render(name, inventory, host, has_local_rule=has_local_rule)
         unit = f"systemd/holdfast-{service}.service"
         files[unit] = render_unit(service)
         if service in ("agent", "proxy"):

@@ -320,3 +320,39 @@ def test_mistake_is_corrected_until_the_cluster_exists(tmp_path: Path, mistake: 
     run_init(tmp_path / "corrected", **FULL)
     with pytest.raises(ConfigurationError):
         run_init(tmp_path / "corrected", **FULL | mistake)
+
+
+def rewrite_generated(directory: Path, pattern: str, replacement: str) -> None:
+    """Change the agents' files and their records, as if another release had generated them."""
+    generated = json.loads((directory / "generated.json").read_text())
+    for name in (name for name in generated if name.endswith("agent.toml")):
+        generated[name], count = re.subn(pattern, replacement, generated[name])
+        assert count == 1
+        (directory / name).write_text(generated[name])
+    (directory / "generated.json").write_text(json.dumps(generated))
+
+
+@pytest.mark.parametrize("address", ["all", "samenet"])
+def test_directory_of_the_previous_release_keeps_its_hba_rules(directory: Path, address: str) -> None:
+    rewrite_generated(directory, r"# The local rule.*\n.*\nhba = .*", 'hba = ["hostssl all all all scram-sha-256"]')
+    generated = json.loads((directory / "generated.json").read_text())
+    for path in directory.glob("hosts/*/config/agent.toml"):
+        edit(path, "all all all scram", f"all all {address} scram")
+    before = (directory / AGENT).read_text()
+
+    run_init(directory)
+    assert (directory / AGENT).read_text() == before
+    assert json.loads((directory / "generated.json").read_text()) == generated  # the base for a return
+
+    assert CliRunner().invoke(init, f"{directory} --add --node n4=127.78.0.4", catch_exceptions=False).exit_code == 0
+    assert [name for name, text in read_tree(directory).items() if "local all all" in text] == []
+
+
+@pytest.mark.parametrize(("added", "expected"), [("max_attempts = 3\n", {"max_attempts": 3}), ("", None)])
+def test_own_setting_stays_in_a_section_that_is_no_longer_generated(
+    directory: Path, added: str, expected: dict[str, int] | None
+) -> None:
+    rewrite_generated(directory, r"\Z", '\n[hooks]\ngrow_volumes = ["/srv"]\n')
+    edit(directory / AGENT, '["/srv"]\n', f'["/srv"]\n{added}')
+    run_init(directory)
+    assert tomllib.loads((directory / AGENT).read_text()).get("hooks") == expected
