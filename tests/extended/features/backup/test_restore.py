@@ -12,10 +12,13 @@ import pytest
 
 from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.lsn import WalPosition
+from holdfast.features.adopt.queries import RunningServer
+from holdfast.features.adopt.rules import check_primary, check_server
 from holdfast.features.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
 from holdfast.features.backup.repository import list_clusters
 from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.backup.verification import verify_backup
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.isolated_server import open_isolated_server
@@ -277,7 +280,10 @@ listen_addresses = ''
 unix_socket_directories = '$PWD'
 archive_mode = on
 archive_command = 'pgbackrest archive-push %p'
+synchronous_standby_names = 'former'
 END
+echo '{"ttl": 30}' >$PGDATA/patroni.dynamic.json
+export PGOPTIONS='-c synchronous_commit=local'
 pg_ctl start --log=source.log
 pgbackrest stanza-create
 psql -c 'CREATE TABLE t AS SELECT 1 AS n'
@@ -290,7 +296,6 @@ rm -r $PGDATA
 PLAIN_RESULT = """
 while [ $(psql -Atc 'SELECT pg_is_in_recovery()') = t ]; do sleep 0.1; done
 psql -Atc "SELECT array_agg(n ORDER BY n), current_setting('archive_mode') FROM t"
-pg_ctl stop --silent
 """
 
 
@@ -308,6 +313,12 @@ async def test_repository_of_plain_pgbackrest_is_refused_and_the_documented_comm
     (script,) = read_commands("admin/restore.md", "Restoring backups of plain pgBackRest")
     await shell.run(script)
     assert await shell.run(PLAIN_RESULT) == "{1,2}|off"
+
+    instance = lab.server("plain").instance
+    async with await connect_admin(f"host={shell.home} user=postgres") as connection:
+        facts = await RunningServer(instance, connection).read_facts()
+    assert check_server(facts) + check_primary(facts, ("plain", "standby"), missing_slots=1) == []
+    assert facts.get_value("synchronous_standby_names") == ""
 
 
 async def test_documented_commands_restore_a_writable_server_without_holdfast(
