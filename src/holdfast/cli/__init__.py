@@ -102,10 +102,7 @@ def _list_children(table: CommandTable, name: str) -> list[str]:
 
 
 def _find_command(table: CommandTable, name: str) -> click.Command | None:
-    from holdfast.cli.suggestions import REMOVED_COMMANDS
-
-    had_children = name in table.functions and any(path.startswith(f"{name} ") for path in REMOVED_COMMANDS)
-    if had_children or _list_children(table, name):
+    if _list_children(table, name):
         return _keep_whole_summaries(_TaskGroup(table, name))
     return _keep_whole_summaries(_load(table, name)) if name in table.functions else None
 
@@ -176,10 +173,6 @@ class _TaskGroup(_LazyGroup):
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
-        from holdfast.cli.suggestions import REMOVED_COMMANDS
-
-        if args and (path := f"{self.name} {args[0]}") in REMOVED_COMMANDS:
-            raise click.UsageError(f"The command `holdfast {path}` was removed. {REMOVED_COMMANDS[path]}")
         if self.default_command is None or (args and args[0] in self._children):
             return super().make_context(info_name, args, parent, **extra)
         return self.default_command.make_context(info_name, args, parent, **extra)
@@ -189,6 +182,12 @@ class _RootGroup(_LazyGroup):
     """The top-level commands, which are imported on first use."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if len(args) > 1 and not ctx.resilient_parsing:
+            from holdfast.cli.suggestions import REMOVED_COMMANDS
+
+            path = " ".join(args[:2]).partition("=")[0]
+            if path in REMOVED_COMMANDS:
+                raise click.UsageError(f"The command `holdfast {path}` was removed. {REMOVED_COMMANDS[path]}")
         if args[:1] == ["--version"]:
             args = ["version", *args[1:]]
         return super().parse_args(ctx, args)
