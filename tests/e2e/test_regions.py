@@ -59,7 +59,7 @@ async def test_documented_commands_add_switch_promote_and_rejoin(cluster: LocalC
     assert await cluster.wait_until_healthy(120)
 
     await run(down)
-    refused = await asyncio.to_thread(holdfast, "region", "promote", "--dir", cluster.layout.root)
+    refused = await asyncio.to_thread(holdfast, "region", "promote", "--skip-archive", "--dir", cluster.layout.root)
     assert_refused(refused, "dr does not respond", "--fencing-command", status=1)
     output = await run(promote)
     assert output.index("expected loss") < output.index("fencing command") < output.index("main is the primary region")

@@ -25,8 +25,6 @@ REVIEWED: dict[str, str] = {
     **{f"agent GET /statements{part}": "The same." for part in ("", " response", "?ids", "?limit", "?order")},
     "RoleLookup.login_version": "It is optional in 0.3.0, whose proxy reuses no connection without it.",
     "CatalogVersion.history": "The same.",
-    "NodeReport.archive_fallback": "It is optional in 0.3.0, whose promotion then needs --skip-archive.",
-    **{f"NodeSettings.backup.peer_{name}": "It is ignored." for name in ("repository", "s3_endpoint", "s3_region")},
     "ImportState": "Only the import read it. Its procedure is still listed, with a hint.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",

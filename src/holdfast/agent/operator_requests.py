@@ -24,7 +24,7 @@ from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.api.procedure.drain import Drain, DrainedServer, DrainError
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.removed_settings import describe_removed_settings, drop_removed_settings
-from holdfast.core.config.timeouts import DrainTimeouts, Timeouts
+from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS, DrainTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys, split_scope
@@ -54,6 +54,7 @@ from holdfast.ha import region_requests
 from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import ClusterStateProblem, Observation
+from holdfast.ha.region import get_fresh_report
 from holdfast.ha.switchover import (
     SwitchoverConsent,
     describe_switchover_steps,
@@ -510,8 +511,11 @@ class ClusterControl:
             return await self._switch_regions(o, request)
         try:
             change, message = region_requests.plan_request(o, state, request)
-            if change is not None and request.operation is RegionOperation.PROMOTE and not request.dry_run:
-                o = await self._wait_for_candidate(o, state)
+            if change is not None and request.operation is RegionOperation.PROMOTE:
+                if not request.skip_archive:
+                    o = await self._wait_for_archive(state, dry_run=request.dry_run)
+                if not request.dry_run:
+                    o = await self._wait_for_candidate(o, state)
                 change, message = region_requests.plan_request(o, state, request)  # the positions have advanced
             if change is None or request.dry_run:
                 return True, message
@@ -525,6 +529,31 @@ class ClusterControl:
         self._record(change.event, change.state.epoch, timestamp, **change.detail)
         self._dcs_cache.update_cluster_state(change.state, revision)
         return True, message
+
+    async def _wait_for_archive(self, state: ClusterState, *, dry_run: bool) -> Observation:
+        """Return an observation in which the region has all WAL that is archived now. Raises `HoldfastError`."""
+        assert state.region is not None
+        started_ms = monotonic_ms()
+        wait = Wait.fixed(REGION_ARCHIVE_TIMEOUT_MS / 1000)  # the requester has a timeout too
+        while (o := self._last_observation()) is not None and o.cluster_state == state and o.state_problem is None:
+            is_relay = o.node == state.relay
+            # Another node's copy of the relay's report understates the age of the check, so it never counts.
+            elapsed_ms = monotonic_ms() - started_ms if is_relay else 0
+            own = self._build_report()
+            reports = {name: report for name in state.data_nodes if (report := get_fresh_report(o, name))}
+            if (blocker := region_requests.find_archive_blocker(state, reports | {o.node: own}, elapsed_ms)) is None:
+                return o
+            error = None if own.archive_fallback is None else own.archive_fallback.error
+            if error or not is_relay or wait.has_expired():
+                reason = (error or blocker) if is_relay else "only the relay can tell"
+                raise HoldfastError(
+                    f"{region_requests.describe_archive_refusal(state.cluster, state.region.peer, reason)}. "
+                    f'Repeat the request on the relay {state.relay}, or add "skip_archive": true to lose those commits'
+                )
+            if dry_run:
+                return o
+            await wait.pause()
+        raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
 
     async def _wait_for_candidate(self, o: Observation, state: ClusterState) -> Observation:
         """Return an observation in which the candidate has the WAL that the relay has in ``o``, or raise."""

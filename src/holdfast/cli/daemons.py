@@ -72,7 +72,7 @@ def _report_removed_settings(text: str) -> None:
     from holdfast.core.config.overrides import PREFIX
     from holdfast.core.config.removed_settings import describe_removed_settings
 
-    for section in ("backup", "hooks", "timeouts", "proxy"):
+    for section in ("hooks", "timeouts", "proxy"):
         prefix = f"{PREFIX}{section.upper()}__"
         names = {name.removeprefix(prefix).lower() for name in os.environ if name.startswith(prefix)}
         names.update(tomllib.loads(text).get(section, ()))

@@ -475,7 +475,6 @@ _FAILOVER_TEMPLATES = {
     "backup.damaged": "found that backup {label} fails its test restore: {reason}",
     "backup.expired": "removed the expired backups {labels}",
     "backup.marked": "created the restore point {name} at {lsn}",
-    # Only version 0.3.0 records this event.
     "archive.fallback_started": "cannot stream, and replays the other region's archive from segment {segment} on",
     "archive.fetched": "archived WAL segment {segment} from another node's copy",
     "archive.gap": "could not archive the WAL from segment {segment} on, which no node has: a new backup is needed",

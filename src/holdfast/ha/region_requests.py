@@ -1,12 +1,14 @@
 """Preconditions and effects of the operator's requests to a region (docs/admin/regions.md)."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
 from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import UpdateRegion
@@ -87,6 +89,31 @@ def _plan_promotion(o: Observation, state: ClusterState, region: Region, fencing
     return build_promotion(o, state, candidate, others, fencing), message
 
 
+def find_archive_blocker(state: ClusterState, reports: Mapping[str, NodeReport], since_fencing_ms: float) -> str | None:
+    """Return why the other region's archive may have WAL that a promotion of this one would discard, or None.
+
+    Only a check that began after the fencing counts, because the other region could archive until then.
+    """
+    if (region := state.region) is None or region.is_primary or region.is_fenced:
+        return None  # a fenced region has its own history
+    if (relay := reports.get(state.relay or "")) is None:
+        return f"the agent of the relay {state.relay} does not respond"
+    if (fallback := relay.archive_fallback) is None:
+        problem = "has not checked the archive" if relay.status is ServerStatus.STANDBY else "is not running"
+        return f"the relay {relay.node} {problem}"
+    if relay.streaming:
+        return f"{relay.node} still streams from the other region"
+    is_current = fallback.check_age_ms is not None and fallback.check_age_ms < since_fencing_ms
+    if fallback.error is not None:  # including "no backups", which is also how an unmounted repository appears
+        return fallback.error
+    if not is_current or fallback.state is not FallbackState.EXHAUSTED:
+        return f"{relay.node} has not reached the end of the archive"
+    for report in reports.values():  # the policy may forbid the promotion of the relay itself
+        if report.streaming and report.position and report.position.lsn < (relay.replay_lsn or 0):
+            return f"{report.node} has not received all WAL from {relay.node}"
+    return None
+
+
 def find_relay_position(o: Observation, state: ClusterState) -> WalPosition | None:
     """Return the end of the WAL that the other nodes can still get from the relay; None if it serves none."""
     if o.node != state.relay:
@@ -108,6 +135,10 @@ def find_candidate_blocker(o: Observation, state: ClusterState, relay_position: 
         f"promoted, has WAL to {relay_position.lsn}. Try again once `holdfast status` shows that it has caught up, "
         "make the relay promotable, or stop the relay to lose those commits"
     )
+
+
+def describe_archive_refusal(name: str, peer: str, reason: str) -> str:
+    return f"cannot promote: the archive of {peer} may have commits that {name} lacks ({reason})"
 
 
 def _plan_rejoin(o: Observation, state: ClusterState, region: Region) -> RequestPlan:

@@ -282,7 +282,7 @@ class RegionSimulation:
                 return
             while any(host.postgres.status is ServerStatus.PRIMARY for host in old.hosts.values()):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
-        while not await new.request(operation="promote", fencing=kind):  # noqa: ASYNC110
+        while not await new.request(operation="promote", fencing=kind, skip_archive=True):  # noqa: ASYNC110
             await asyncio.sleep(1)
         if heal is not None:
             await asyncio.sleep(self.env.random.uniform(0, 10))
@@ -306,7 +306,7 @@ class RegionSimulation:
                     await region.request(operation="rejoin")
                 if is_fenced and other.state is not None and other.state.relay is not None:
                     # The response to `fence` was lost.
-                    await other.request(operation="promote", fencing="fence")
+                    await other.request(operation="promote", fencing="fence", skip_archive=True)
         assert primary.directory is not None
         known = primary.directory.writes.keys() | (self._factory.listed if self.checks.may_lose_writes else ())
         if lost := [record for record in self.checks.acknowledged_writes if record.write_id not in known]:

@@ -19,7 +19,6 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.dcs.interface import DcsEntry
-from holdfast.features.backup.settings import BackupSettings
 from holdfast.features.deploy.apply.parsing import parse_declaration
 from holdfast.features.deploy.apply.rules import compare_policy
 from holdfast.ha.dcs_rebuild import PolicyCopy
@@ -56,11 +55,6 @@ def test_removed_socket_directories_are_ignored() -> None:
     values = {"write_port": 6432, "read_port": 6433, "users_file": "/users"}
     with_sockets = {**values, "server_sockets": {"n1": "/run/postgresql"}}
     assert ListenerSettings.model_validate(with_sockets) == ListenerSettings.model_validate(values)
-
-
-def test_removed_repository_of_the_other_region_is_ignored() -> None:
-    values = {"repository": "/own", "peer_repository": "s3://other", "peer_s3_endpoint": "https://s3"}
-    assert BackupSettings.model_validate(values | {"peer_s3_region": "eu"}) == BackupSettings(repository="/own")
 
 
 def test_command_refuses_a_removed_setting_and_names_the_alternative() -> None:

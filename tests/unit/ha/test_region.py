@@ -7,6 +7,7 @@ import pytest
 
 from holdfast.agent.region import merge_report
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
@@ -19,6 +20,7 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import (
     RegionOperation,
     RegionReport,
@@ -33,6 +35,7 @@ from holdfast.ha import region as rules
 from holdfast.ha.election import coordinate, find_best_candidate
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region_requests import (
+    find_archive_blocker,
     find_candidate_blocker,
     find_relay_position,
     plan_request,
@@ -631,6 +634,44 @@ def test_promotion_does_not_discard_wal_of_the_relay(
 ) -> None:
     blocker = find_candidate_blocker(relay(policy=policy, peers=followers(lsn)), DR, relay_position)
     assert (blocker is not None) is is_blocked
+
+
+EXHAUSTED = ArchiveFallbackReport(FallbackState.EXHAUSTED, check_age_ms=999)
+
+
+def checked(*others: NodeReport, **changes: Any) -> dict[str, NodeReport]:
+    own = report(N1, **{"streaming": False, "archive_fallback": EXHAUSTED, **changes})
+    return {each.node: each for each in (own, *others)}
+
+
+@cases(
+    "state, reports, fact",
+    {
+        "replayed to its end": (DR, checked(report(N2)), None),
+        "no region": (make_state(), {}, None),
+        "primary region": (HOME, {}, None),
+        "fenced region": (FENCED, {}, None),
+        "silent relay": (DR, {}, "does not respond"),
+        "not checked": (DR, checked(archive_fallback=None), "not checked"),
+        "stopped relay": (DR, checked(archive_fallback=None, status=ServerStatus.STOPPED), "not running"),
+        "still streams": (DR, checked(streaming=True), "streams"),
+        "error": (DR, checked(archive_fallback=replace(EXHAUSTED, error="no backups")), "no backups"),
+        "check predates the fencing": (DR, checked(archive_fallback=replace(EXHAUSTED, check_age_ms=1000)), "the end"),
+        "no complete check": (DR, checked(archive_fallback=replace(EXHAUSTED, check_age_ms=None)), "the end"),
+        "replaying": (DR, checked(archive_fallback=replace(EXHAUSTED, state=FallbackState.CATCHING_UP)), "the end"),
+        "standby is behind": (DR, checked(report(N2, position=at(1, 99))), "n2"),
+        "standbys that cannot catch up": (
+            DR,
+            checked(report(N2, position=at(1, 99), streaming=False), report(N3, position=None)),
+            None,
+        ),
+    },
+)
+def test_promotion_waits_for_the_archive_of_the_other_region(
+    state: ClusterState, reports: dict[str, NodeReport], fact: str | None
+) -> None:
+    blocker = find_archive_blocker(state, reports, since_fencing_ms=1000)
+    assert blocker is None if fact is None else fact in str(blocker)
 
 
 @cases(

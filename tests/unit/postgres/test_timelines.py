@@ -14,6 +14,7 @@ from holdfast.postgres.wal.timelines import (
     find_unreached_timeline,
     find_upgrade_timeline,
     format_segment_name,
+    install_history,
     is_placeholder,
     list_segment_names,
     list_timelines,
@@ -113,6 +114,27 @@ def test_segment_with_a_switch_is_named_after_the_later_timeline() -> None:
 
 
 FILE_OF_4 = REAL.partition("\n")[0] + "\n"
+
+
+@pytest.mark.parametrize(
+    ("existing", "timeline", "expected"),
+    [
+        ({}, 1, {}),
+        ({}, 4, {2: None, 3: None, 4: FILE_OF_4}),
+        ({4: None}, 7, {2: None, 3: None, 4: FILE_OF_4, 5: None, 6: None, 7: REAL}),
+        ({4: None}, 4, {2: None, 3: None, 4: FILE_OF_4}),
+        ({5: None}, 4, {5: None}),
+    ],
+)
+def test_history_is_installed_with_its_ancestors_and_placeholders(
+    wal: Path, existing: dict[int, str | None], timeline: int, expected: dict[int, str | None]
+) -> None:
+    def build_files(texts: dict[int, str | None]) -> dict[str, str]:
+        return {f"{number:08X}.history": text or build_placeholder(number) for number, text in texts.items()}
+
+    write_tree(wal, build_files(existing))
+    install_history(wal, timeline, 7, REAL, None)
+    assert read_tree(wal) == build_files(expected)
 
 
 @pytest.mark.parametrize(("end_lsn", "unreached"), [(None, None), (Lsn(0x1FFFFFF), 7), (Lsn(0x2000000), None)])

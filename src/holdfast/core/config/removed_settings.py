@@ -8,11 +8,7 @@ _AUTOSCALING: Final = (
     "volumes no longer grow; use the alert HoldfastDiskFilling or your provider's autoscaling; "
     "see `holdfast manual admin/first-response`"
 )
-_STREAM_ONLY: Final = "a standby region only streams; see `holdfast manual admin/regions`"
 REMOVED_SETTINGS: Final = {
-    "backup.peer_repository": _STREAM_ONLY,
-    "backup.peer_s3_endpoint": _STREAM_ONLY,
-    "backup.peer_s3_region": _STREAM_ONLY,
     "helper.ceiling_bytes": _AUTOSCALING,
     "helper.grow_script": _AUTOSCALING,
     "hooks.grow_script": _AUTOSCALING,

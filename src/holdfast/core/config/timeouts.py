@@ -30,6 +30,8 @@ COLLECTOR_SECTION_TIMEOUT_S = 60.0
 """Longer than a collector's waits for any one hung source, so that the data of the others is not discarded."""
 CANARY_PERIOD_MS = 1000
 """Length of the periods in which the canary and the unchanged standbys are compared."""
+REGION_ARCHIVE_TIMEOUT_MS = 30_000
+"""Time without progress for which a relay replays the archive before a promotion. A dead stream takes 5 s to end."""
 
 
 @add_fields(lambda feature: feature.timeouts)

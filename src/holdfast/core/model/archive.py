@@ -1,6 +1,7 @@
 """Progress of WAL archiving, as stored in the repository and the DCS and reported by the agents."""
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import ClassVar
 
 from holdfast.core.model.json_record import JsonRecord
@@ -39,6 +40,29 @@ class ArchiveState(JsonRecord):
     @property
     def position(self) -> WalPosition:
         return WalPosition(self.timeline, self.archived_lsn)
+
+
+class FallbackState(StrEnum):
+    """A relay's use of the other region's archive."""
+
+    READY = "ready"
+    """The relay streams, and could read the archive."""
+    CATCHING_UP = "catching up"
+    """The relay does not stream, and is checking or replaying the archive."""
+    EXHAUSTED = "exhausted"
+    """The relay does not stream, and has replayed all archived WAL."""
+    UNAVAILABLE = "unavailable"
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveFallbackReport:
+    """The state of the fallback, with the end of the other region's archive or the reason why it is unavailable."""
+
+    state: FallbackState
+    archived_lsn: Lsn | None = None
+    error: str | None = None
+    check_age_ms: int | None = None
+    """Time since the start of the last check that reached the end of the archive or failed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.core.model.archive import ArchiveState, DelayedStandbyReport
+from holdfast.core.model.archive import ArchiveFallbackReport, ArchiveState, DelayedStandbyReport
 from holdfast.core.model.cluster_state import Member, Membership
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
@@ -171,6 +171,8 @@ class NodeReport(JsonRecord):
     """The newest known progress of archiving to the backup repository; None before the first backup."""
     second_archive: ArchiveState | None = None
     """The same for the second repository."""
+    archive_fallback: ArchiveFallbackReport | None = None
+    """None unless the node is the relay of a standby region and has a repository."""
     delayed_standby: DelayedStandbyReport | None = None
     archive_command_position: WalPosition | None = None
     """With ``archive_mode = on``, the newest known position up to which ``archive_command`` has succeeded."""

@@ -95,7 +95,7 @@ class RegionOperation(StrEnum):
     FENCE = "fence"
     """Stop every server, because the other region is about to be promoted. Sent to any node."""
     PROMOTE = "promote"
-    """Promote the standby region without a switchover. Sent to any of its nodes."""
+    """Promote the standby region without a switchover. Sent to the relay, or with ``skip_archive`` to any node."""
     REJOIN = "rejoin"
     """Let a fenced, diverged or stalled region discard WAL and follow the other one. Sent to any of its nodes."""
 
@@ -119,7 +119,7 @@ class RegionRequest(StrictRecord):
     lose_slots: bool = False
     """For ``switchover``, the existing logical slots may be lost."""
     skip_archive: bool = False
-    """Ignored. For ``promote``, an agent of version 0.3.0 needs it, or else waits for the other region's archive."""
+    """For ``promote``, the agent does not wait for the other region's archive. WAL that is only there is lost."""
     drain: DrainOptions = DEFAULT_DRAIN
     """For ``switchover``, the treatment of running work."""
 

@@ -5,6 +5,7 @@ from functools import partial
 from holdfast.agent.assembly import NodeAssembly
 from holdfast.features.backup.archiver import Archiver
 from holdfast.features.backup.archiver_client import EnableArchiving, SetDumping, SharedState, WaitForArchive
+from holdfast.features.backup.fallback import ArchiveFallback
 from holdfast.features.backup.seeding import Seeder
 from holdfast.features.backup.segments import build_segment_route
 from holdfast.postgres.instance import Instance
@@ -18,6 +19,7 @@ def install(node: NodeAssembly) -> None:
     first = create_archiver(partial(agent.findings.replace, "archive"))
     second = create_archiver(partial(agent.findings.replace, "second archive"), first)
     archivers = {1: first, 2: second}
+    fallback = ArchiveFallback(agent, instance)
 
     def build_shared_state() -> SharedState:
         return SharedState((first.build_view(), second.build_view()), cache.retention, cache.backed_up_changes)
@@ -29,9 +31,9 @@ def install(node: NodeAssembly) -> None:
         return await archivers[request.repository].wait_until_archived(request.lsn)
 
     node.server.seed = Seeder(agent, instance, first).seed
-    node.services += [first.run, second.run]
+    node.services += [first.run, second.run, fallback.run]
     node.routes.append(build_segment_route(first.find_local_wal))
-    node.hooks.report_extenders += [first.extend_report, second.extend_report]
+    node.hooks.report_extenders += [first.extend_report, second.extend_report, fallback.extend_report]
     node.shared[SharedState] = build_shared_state
     node.calls[EnableArchiving] = enable
     node.calls[WaitForArchive] = wait_until_archived

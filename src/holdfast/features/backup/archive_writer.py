@@ -144,6 +144,7 @@ class ArchiveWriter:
                 f"the repository is at timeline {newest}, but this node is the primary of epoch {epoch}. "
                 "Unless it is being replaced, check whether a copy of this cluster uses the same repository"
             )
+        await self.repository.record_second(self._agent.settings.get(BackupSettings).second.repository is not None)
         path = wal.directory / format_history_name(epoch)
         text = await run_on_disk_thread(partial(path.read_text, errors="replace")) if epoch > 1 else ""
         await self.repository.write_history(CommittedHistory(epoch, text, newest if is_relay else 0))

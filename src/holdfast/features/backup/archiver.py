@@ -37,6 +37,7 @@ from holdfast.features.backup.repository import (
 from holdfast.features.backup.rules import qualify_findings
 from holdfast.features.backup.segments import LocalWal, SegmentFetcher
 from holdfast.features.backup.settings import ArchiveTimeoutSettings, BackupSettings
+from holdfast.features.backup.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.features.backup.types import BackupSource, ClusterIdentity, RepositoryRecord
 from holdfast.ha.observation import Observation
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot
@@ -50,7 +51,6 @@ from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 
-ARCHIVE_BATCH_TIMEOUT_S = 600
 _SWITCH_PAUSE_S = 0.05
 """Pause after a batch or a segment switch, in which the standbys can confirm the switch."""
 _SERVER_QUERY = """
@@ -422,7 +422,7 @@ class Archiver:
         repository = await self.get_repository()
         if self._writer is None or (self._writer.epoch, self._writer.repository.record) != (epoch, repository.record):
             spool_dir = self._work_dir / "spool"
-            await run_on_disk_thread(partial(_empty_directory, spool_dir))
+            await run_on_disk_thread(partial(empty_directory, spool_dir))
             self._writer = ArchiveWriter(
                 self._agent, self._instance, repository, wal, self._fetcher, spool_dir, region, self.last_switch
             )
@@ -503,7 +503,7 @@ class Archiver:
         return findings
 
 
-def _empty_directory(path: Path) -> None:
+def empty_directory(path: Path) -> None:
     """Create a directory, or remove its content. Blocks."""
     shutil.rmtree(path, ignore_errors=True)
     make_directory(path, None)

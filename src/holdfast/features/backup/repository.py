@@ -7,7 +7,7 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
   adds the other region's as ``<its own newest timeline>_<timeline>.history``, because that timeline can be lower
 - ``configuration/``, ``configuration-index/``: the settings over time (`holdfast.features.backup.configuration`)
 - ``progress/``: the `ArchiveState` of each epoch
-- ``second-repository``: written by version 0.3.0, and no longer read
+- ``second-repository``: ``true`` if the cluster also archives to another repository, which can be ahead of this one
 - ``backups/``, ``verifications/``: one record per backup, and a pin for each running restore
 - ``gaps/``: the ranges of WAL that were never archived, as opposed to those that have disappeared
 - ``retention/``: each `RetentionSetting`, as ``<time>-<days>``
@@ -60,6 +60,7 @@ PIN_REMOVAL_TIMEOUT_S = 10
 
 PIN_LIFETIME_S = 3 * 86400
 """Time after which the pin of a restore that was killed has no effect."""
+_SECOND_NAME = "second-repository"
 _PIN_NAME = re.compile(r"backups/([^.]+)\.(\d+)\.\w+\.pin")
 _GAP_NAME = re.compile(r"gaps/([0-9A-F]{16})-([0-9A-F]{16})")
 _HISTORY_NAME = re.compile(r"timelines/([0-9A-F]{8}_)?[0-9A-F]{8}\.history")
@@ -157,6 +158,14 @@ class Repository:
         except RepositoryDamageError as error:
             hint = "Without a copy, remove the file; a restore then cannot tell whether the newest WAL is missing"
             raise RepositoryDamageError(f"{error}. {hint}") from error
+
+    async def has_second(self) -> bool:
+        """Return whether the cluster had two repositories when an archiver last began to write to this one."""
+        return await self.store.get(_SECOND_NAME) not in (None, b"false")
+
+    async def record_second(self, has_second: bool) -> None:
+        if has_second != await self.has_second():
+            await self.store.put(_SECOND_NAME, b"true" if has_second else b"false")
 
     async def require_present(self) -> None:
         """Raise unless the repository is reachable, and has been neither removed nor recreated."""

@@ -1,9 +1,11 @@
 """Complete WAL segments of a history, and their transfer between agents."""
 
 import asyncio
+import os
 import re
 import struct
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,7 +21,10 @@ from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.features.backup import routes
 from holdfast.features.backup.types import SEGMENT_PATH
 from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
+from holdfast.system.account import OsUser
 from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.file_status import path_exists
+from holdfast.system.files import sync_directory, write_atomically
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
 
@@ -54,6 +59,27 @@ class LocalWal:
         while lsn > limit_lsn and holds_segment(self.directory / self.name_segment(lsn - size), lsn - size, size):
             lsn -= size
         return Lsn(max(lsn, limit_lsn))
+
+
+def install_segment(source: Path, wal_dir: Path, owner: OsUser | None) -> None:
+    """Copy a complete segment into the ``pg_wal`` of a running standby. Blocks.
+
+    An existing file is completed in place. A walsender that has it open would not notice a replacement, and a
+    walreceiver can only write the same bytes.
+    """
+    content = source.read_bytes()
+    temporary = wal_dir / "xlogtemp.holdfast"
+    try:
+        if not path_exists(wal_dir / source.name):
+            write_atomically(temporary, content, owner, synced=True)
+            with suppress(FileExistsError):
+                os.link(temporary, wal_dir / source.name, follow_symlinks=False)
+                sync_directory(wal_dir)
+                return
+    finally:
+        temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(wal_dir / source.name, os.O_WRONLY | os.O_NOFOLLOW | os.O_DSYNC), "wb") as file:
+        file.write(content)
 
 
 def holds_segment(path: Path, start_lsn: int, segment_bytes: int) -> bool:

@@ -7,7 +7,6 @@ from typing import Final, Self
 from pydantic import Field, field_validator, model_validator
 
 from holdfast.core.config.extension import FeatureSettings
-from holdfast.core.config.removed_settings import drop_removed_settings
 from holdfast.core.config.validation import HTTP_URL_PATTERN, DynamicSettings, PublicUrl, Section
 
 
@@ -46,17 +45,20 @@ class RepositorySettings(Section):
         """True if the repository is reached without TLS."""
         return self.is_s3 and str(self.s3_endpoint).startswith("http:")
 
-    @model_validator(mode="after")
-    def _validate_repository(self) -> Self:
+    def _check_location(self, name: str) -> None:
         if self.repository is not None and not re.fullmatch(
             r"/.+|(s3|gcs|azure|sftp)://[^/@:]+(/.*)?", self.repository
         ):
             raise ValueError(
-                "repository is invalid: write an absolute path or s3://BUCKET/PREFIX, "
+                f"{name} is invalid: write an absolute path or s3://BUCKET/PREFIX, "
                 "or a URL that begins with gcs://, azure:// or sftp://"
             )
         if self.is_s3 and self.s3_endpoint is None:
-            raise ValueError("an s3:// repository requires s3_endpoint")
+            raise ValueError(f"an s3:// {name} requires s3_endpoint")
+
+    @model_validator(mode="after")
+    def _validate_repository(self) -> Self:
+        self._check_location("repository")
         if self.key_file is not None and self.key_command:
             raise ValueError("key_file and key_command exclude each other: remove one of them")
         return self
@@ -67,6 +69,12 @@ class BackupSettings(RepositorySettings):
 
     second: RepositorySettings = RepositorySettings()
     """An independent second repository, with its own `repository`, `options_file`, `key_*` and `s3_*` settings."""
+    peer_repository: str | None = None
+    """The other region's repository, or a replica of it, with the same key and credentials. Default: `repository`."""
+    peer_s3_endpoint: PublicUrl | None = Field(None, pattern=HTTP_URL_PATTERN)
+    """S3 endpoint of `peer_repository`. Default: `s3_endpoint`."""
+    peer_s3_region: str | None = Field(None, min_length=1)
+    """Region for which requests to `peer_repository` are signed. Default: `s3_region`."""
     processes: int = Field(2, ge=1, le=64)
     """Number of files that are compressed and transferred in parallel."""
     verification_queries: dict[str, tuple[str, ...]] = Field({})
@@ -80,13 +88,15 @@ class BackupSettings(RepositorySettings):
         """Return the settings with repository ``number``, 1 or 2, in the place of the first."""
         return self if number == 1 else self.model_copy(update=dict(self.second))
 
-    @model_validator(mode="before")
-    @classmethod
-    def _ignore_removed_settings(cls, values: object) -> object:
-        return drop_removed_settings("backup", values)
+    @property
+    def peer(self) -> Self:
+        """The settings with which the relay reads the other region's archive."""
+        names = "repository", "s3_endpoint", "s3_region"
+        return self.model_copy(update={name: getattr(self, f"peer_{name}") or getattr(self, name) for name in names})
 
     @model_validator(mode="after")
-    def _validate_second_repository(self) -> Self:
+    def _validate_other_repositories(self) -> Self:
+        self.peer._check_location("peer_repository")
         second = self.second
         if second == RepositorySettings():
             return self

@@ -125,7 +125,7 @@ def switchover(**options: Any) -> None:
     help="Time after which that command counts as failed.",
 )
 @click.option("--force", is_flag=True, help="Promote even if the other region has a primary or cannot be fenced.")
-@click.option("--skip-archive", is_flag=True, hidden=True, expose_value=False)  # scripts for 0.3.0 must not fail
+@click.option("--skip-archive", is_flag=True, help="Lose the commits that are only in the other region's archive.")
 @_change_options
 def promote(**options: Any) -> None:
     """Promote the selected standby region after the loss of the other one. Commits that it lacks are lost.

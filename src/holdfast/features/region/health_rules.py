@@ -67,7 +67,7 @@ _TEXTS: Final = {
     ),
     _C.SLOT_LOST: (
         "the slot holdfast__region has exceeded max_slot_wal_keep_size, and no longer retains WAL for region {peer}",
-        "If that region does not stream again, run `holdfast region rejoin` there.",
+        "Unless that region catches up from the archive, run `holdfast region rejoin` there.",
     ),
     _C.ASYNCHRONOUS: (
         "replication within this region is asynchronous, so a failover here can make region {peer} diverge",

@@ -17,6 +17,7 @@ from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import build_requester_headers
 from holdfast.cluster.cluster_config import read_config
 from holdfast.cluster.switchover import report_sessions
+from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
@@ -32,7 +33,7 @@ from holdfast.features.region.preflight import find_refusals
 from holdfast.features.region.rules import find_unlisted_clones
 from holdfast.features.region.timeouts import RegionCommandTimeouts
 from holdfast.features.region.types import RegionResult, RegionView
-from holdfast.ha.region_requests import describe_slot_loss
+from holdfast.ha.region_requests import describe_archive_refusal, describe_slot_loss, find_archive_blocker
 from holdfast.system.commands import run_command
 from holdfast.system.waiting import Wait
 
@@ -214,6 +215,7 @@ async def promote_region(
     fencing_command: str | None = None,
     fencing_timeout_s: float = _TIMEOUTS.fencing_timeout_s,
     force: bool = False,
+    skip_archive: bool = False,
     dry_run: bool = False,
 ) -> RegionResult:
     """Fence the other region, and promote the selected one. ``fencing_command`` is run with ``sh -c``."""
@@ -227,18 +229,22 @@ async def promote_region(
                 f"cannot promote: {region.peer} has a running primary, whose newest commits would be lost. "
                 "Run `holdfast region switchover` instead, or give --force"
             )
+        # The command waits for the archive itself: unlike a request, it can show progress and wait while there is any.
         request = RegionRequest(RegionOperation.PROMOTE, skip_archive=True)
         steps = await _send(cluster, own, replace(request, dry_run=True, fencing="planned"))
         progress(f"expected loss: {f'{health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
-        warnings: tuple[str, ...] = (
-            f"the archive of {region.peer} is not replayed: to read any later commits in it, restore its backups",
-        )
+        skipped = f"commits that are only in the archive of {region.peer} are lost"
+        warnings: tuple[str, ...] = (skipped,) if skip_archive else ()
+        if not skip_archive:
+            _check_archive(own, region.peer)
         fencing = await _fence(cluster, region, other, progress, fencing_command, fencing_timeout_s, force, dry_run)
         fields["fencing"] = fencing
         if dry_run:
             steps = f"fence {region.peer}: {fencing}", *steps
             return RegionResult(f"{own.name} can be promoted.", warnings, steps, fields)
         started_s = time.monotonic()
+        if not skip_archive:
+            await _wait_for_archive(cluster, own, region.peer, progress)
         await _send(cluster, own, replace(request, fencing=fencing))
     elif other is not None and other.term > own.term:
         raise HoldfastError(f"{own.name} has been replaced by {other.name}; {_STATUS_HINT}")
@@ -293,6 +299,43 @@ async def _fence(
         if not result.ok:
             raise HoldfastError(f"cannot promote: the fencing command failed ({result.message}). Correct it")
     return "forced" if command is None else "fencing command"
+
+
+def _check_archive(view: RegionView, peer: str) -> None:
+    """Raise if the relay is known to be unable to read the archive."""
+    relay = view.reports.get(view.state.relay or "")
+    fallback = None if relay is None else relay.archive_fallback
+    if fallback is not None and fallback.error is not None:
+        raise _build_archive_refusal(view.name, peer, fallback.error)
+
+
+def _build_archive_refusal(name: str, peer: str, reason: str) -> HoldfastError:
+    return HoldfastError(
+        f"{describe_archive_refusal(name, peer, reason)}. "
+        "Correct that and run the command again, or give --skip-archive to lose those commits"
+    )
+
+
+async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, progress: Progress) -> None:
+    """Wait until the region has all WAL that is in the archive now. Raise if that stalls."""
+    started_s = time.monotonic()
+    wait = Wait(REGION_ARCHIVE_TIMEOUT_MS / 1000, poll_s=_TIMEOUTS.poll_interval_ms / 1000)
+    seen = set[tuple[str, int | None]]()
+    previous = None
+    while True:
+        elapsed_ms = (time.monotonic() - started_s) * 1000  # before the request, so that its duration does not count
+        view = await _observe(cluster, own.urls.values()) or RegionView(own.state, {}, {})
+        if (blocker := find_archive_blocker(view.state, view.reports, elapsed_ms)) is None:
+            return
+        if blocker != previous:
+            progress(f"waiting for the archived WAL, which can reduce the loss: {blocker}")
+        previous = blocker
+        positions = {(name, report.replay_lsn) for name, report in view.reports.items()}
+        if not (positions <= seen or view.is_streaming):  # a region that was not fenced can stream indefinitely
+            wait.restart()
+        seen |= positions
+        if not await wait.pause():
+            raise _build_archive_refusal(own.name, peer, blocker)
 
 
 def _has_stopped(view: RegionView) -> bool:

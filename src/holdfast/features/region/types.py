@@ -69,7 +69,9 @@ class RegionView:
             return "the agent does not respond"
         role = "no data" if report.status is ServerStatus.ABSENT else report.status.value
         role = "relay" if name == self.state.relay and report.streaming else role
-        return ", ".join(filter(None, (report.progress or role, "streaming" * report.streaming, report.alarm)))
+        fallback = None if report.streaming else report.archive_fallback
+        source = f"archive: {fallback.error or fallback.state}" if fallback else "streaming" * report.streaming
+        return ", ".join(filter(None, (report.progress or role, source, report.alarm)))
 
 
 @dataclass(frozen=True, slots=True)

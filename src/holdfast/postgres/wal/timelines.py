@@ -13,7 +13,7 @@ from pathlib import Path
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 from holdfast.system.account import OsUser
-from holdfast.system.files import sync_directory, write_atomically
+from holdfast.system.files import sync_directory, write_atomically, write_durably
 
 _HISTORY_FILE = re.compile(r"\A([0-9A-F]{8})\.history\Z")
 _SEGMENT_FILE = re.compile(r"\A[0-9A-F]{24}\Z")
@@ -100,6 +100,16 @@ def read_newest_history(wal_dir: Path) -> tuple[int, str]:
     """Return the newest timeline that has a real history file, and that file's content (empty for timeline 1)."""
     timeline = next((t for t in reversed(list_timelines(wal_dir)) if not is_placeholder(wal_dir, t)), 1)
     return timeline, (wal_dir / format_history_name(timeline)).read_text(errors="replace") if timeline > 1 else ""
+
+
+def install_history(wal_dir: Path, timeline: int, newest: int, text: str, owner: OsUser | None) -> None:
+    """Let a standby and those that follow it find ``timeline``: ``newest``, whose file is ``text``, or an ancestor."""
+    if timeline == 1 or timeline < max(list_timelines(wal_dir), default=1):
+        return
+    if read_history(wal_dir, timeline) is None:
+        content = text if timeline == newest else derive_ancestors(text.encode())[timeline]
+        write_durably(wal_dir / format_history_name(timeline), content, owner)
+    write_placeholders(wal_dir, timeline + 1, owner, archived=False)
 
 
 def find_upgrade_timeline(wal_dir: Path) -> int:

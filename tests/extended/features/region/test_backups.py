@@ -6,8 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.region import REGION_PATH
 from holdfast.features.cdc.operations import read_slots
 from holdfast.features.cdc.types import LOGICAL_SLOTS_DCS_KEY
 from holdfast.features.region.operations import promote_region, rejoin_region, switch_regions
@@ -98,17 +101,45 @@ async def test_move_there_and_back_loses_logical_slots_but_no_archived_wal(regio
     assert await restore(home) == [1, 2, 3]
 
 
-async def test_rejoin_excludes_the_archived_wal_that_the_promotion_has_lost(regions: Regions) -> None:
+async def test_promotion_includes_the_archived_wal_and_a_rejoin_excludes_the_rest(regions: Regions) -> None:
     home, standby = regions
-    await execute(home, "INSERT INTO orders VALUES (1)")
-    await wait_on_all_nodes(standby, "count(*) = 1 FROM orders")
+    relay = str((await read_cluster_state(standby)).relay)
+    (archive,) = home.layout.backups.glob(f"{home.name}-*")
     async with frozen(process_of(home, PROXY_NAME)):
-        await execute(home, "INSERT INTO orders VALUES (-1)")
-        await run_json(home, "backup", "mark", "discarded")
-        (warning,) = (await promote_region(standby, print, force=True)).warnings
-        assert "the archive of main is not replayed" in warning
-    assert await restore(home, "--to-name", "discarded") == [-1, 1]
+        await execute(home, "INSERT INTO orders VALUES (1)")
+        await run_json(home, "backup", "mark", "archived")
+        await wait_on_all_nodes(standby, "count(*) = 1 FROM orders")
+        report = await wait_for_report(
+            standby, relay, lambda r: bool(r.archive_fallback and r.archive_fallback.state is FallbackState.EXHAUSTED)
+        )
+        assert not report.streaming
+        async with frozen(process_of(standby, relay)):
+            await execute(home, "INSERT INTO orders VALUES (-1)")
+            await run_json(home, "backup", "mark", "discarded")
+            away = archive.rename(archive.with_name("away"))
+        await wait_for_report(standby, relay, lambda r: bool(r.archive_fallback and r.archive_fallback.error))
+        with pytest.raises(HoldfastError, match="--skip-archive"):
+            await promote_region(standby, print, force=True)
+        assert (await read_cluster_state(home)).leader is not None
+        await promote_region(standby, print, force=True, skip_archive=True)
+    away.rename(archive)
     await rejoin_region(home, print)
     await wait_for_report(home, str((await read_cluster_state(home)).relay), is_finished)
     (window,) = (await run_json(home, "backup", "list"))["windows"]
     assert await restore(home, "--to-lsn", window["end_lsn"]) == [1]
+
+
+async def test_promotion_through_the_api_waits_for_the_archived_wal(regions: Regions) -> None:
+    home, standby = regions
+    relay = str((await read_cluster_state(standby)).relay)
+    async with frozen(process_of(home, PROXY_NAME)):
+        await wait_for_report(
+            standby, relay, lambda r: bool(r.archive_fallback and r.archive_fallback.state is FallbackState.EXHAUSTED)
+        )
+        await execute(home, "INSERT INTO orders VALUES (1)")
+        await run_json(home, "backup", "mark", "archived")
+        body = {"operation": "promote", "fencing": "forced"}
+        reply = await standby.agent_client(relay).submit(REGION_PATH, body, 60_000)
+        assert reply.ok, reply.message
+        await standby.wait_until_serving(print)
+    await wait_on_all_nodes(standby, "count(*) = 1 FROM orders")

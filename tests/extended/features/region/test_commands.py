@@ -156,17 +156,23 @@ async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpai
             await query(home, f"INSERT INTO notes VALUES ({number})")
         with pytest.raises(HoldfastError, match="main has a running primary"):
             await operations.promote_region(standby, print, fencing_command="true")
-        await operations.promote_region(standby, print, force=True, dry_run=True)
+        with pytest.raises(HoldfastError, match=r"has no backups.*is mounted.*--skip-archive"):
+            await operations.promote_region(standby, print, force=True)
+        await operations.promote_region(standby, print, force=True, skip_archive=True, dry_run=True)
         assert await home.find_serving_primary() is not None
         leader = await current_leader(home)
 
         with pytest.raises(HoldfastError, match=r"fencing command failed \(exit status 3; last output: main\)"):
-            await operations.promote_region(standby, print, force=True, fencing_command="echo $HOLDFAST_REGION; exit 3")
+            await operations.promote_region(
+                standby, print, force=True, skip_archive=True, fencing_command="echo $HOLDFAST_REGION; exit 3"
+            )
     finally:
         os.kill(proxy.pid, signal.SIGKILL)
     own, _, other = await operations.read_regions(standby)
     assert (own.role, other and other.role) == (RegionRole.STANDBY, RegionRole.FENCED)
-    result = await operations.promote_region(standby, print)
+    with pytest.raises(HoldfastError, match=r'has no backups.*"skip_archive"'):
+        await operations._send(standby, own, RegionRequest(RegionOperation.PROMOTE, fencing="by hand"))
+    result = await operations.promote_region(standby, print, skip_archive=True)
     assert result.fields["fencing"] == "confirmed by its agents"
     with pytest.raises(psycopg.OperationalError):
         await connect(await home.direct_dsn(leader))

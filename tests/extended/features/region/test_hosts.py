@@ -42,7 +42,11 @@ def test_documented_steps_add_a_region_and_recover_from_its_loss() -> None:
         variables = "PGHOST=10.0.1.10 PGPORT=6432 PGSSLMODE=require"
         bed.hosts["pg-prod-01"].run(f"{variables} {PSQL} \"insert into greetings values ('lost')\"")
         wait_for_status("main: unreachable")
-        refused = workstation.attempt(f"{select}holdfast region promote")
+        refused = workstation.attempt(select + decide)
+        assert (refused.returncode, "backup.peer_repository" in refused.stderr) == (1, True)
+        decide = f"{decide.rstrip()} --skip-archive"  # as the runbook advises, because the tutorial has no repository
+        promote = f"{promote.rstrip()} --skip-archive"
+        refused = workstation.attempt(f"{select}holdfast region promote --skip-archive")
         assert (refused.returncode, "--fencing-command" in refused.stderr) == (1, True)
         assert "last replicated commit at" in workstation.run(select + decide)
         workstation.run("printf '#!/bin/sh\\n' > fence-region; chmod +x fence-region")  # its clients are cut off

@@ -67,7 +67,7 @@ async def test_both_regions_report_lag_an_interruption_and_a_promotion(
             assert (status.region.rpo_ms or 0) >= Timeouts().health_stall_timeout_ms
         await wait_for_status(standby, is_measured)
 
-        await promote_region(standby, print, force=True)
+        await promote_region(standby, print, force=True, skip_archive=True)
         await wait_for_status(home, lambda s: ("region_fenced", Severity.ALARM) in list_findings(s))
     async with open_console(home, "n1") as console:
         await console.sign_in(home.layout.read_secret("read-token"))

@@ -57,7 +57,7 @@ async def test_witness_of_a_standby_region_opens_no_epoch_and_votes_after_a_swit
         assert after.epoch % 2 == before.epoch % 2
         await wait_on_all_nodes(home, "count(*) = 3 FROM notes")
 
-        result = await promote_region(home, print, force=True)
+        result = await promote_region(home, print, force=True, skip_archive=True)
         assert result.fields["fencing"] == "confirmed by its agents"
         assert await query(home, "SELECT id FROM notes ORDER BY 1") == [(1,), (2,), (3,)]
         assert (await rejoin_region(standby, print)).fields == {"lost_transactions": 0}

@@ -226,7 +226,7 @@ async def test_primary_archives_up_to_the_quorum_and_publishes_its_progress(simu
         assert service.extend_report(report) == replace(report, archive=service.state)
         view = service.build_view()
         assert (view.record, view.timeline, view.history) == (simulation.repository.record, 3, ARCHIVE.switches)
-        assert not view.is_standby_region
+        assert (await simulation.repository.has_second(), view.is_standby_region) == (False, False)
 
 
 @pytest.mark.parametrize(
@@ -418,7 +418,7 @@ async def test_second_repository_has_its_own_slot_and_state(simulation: Simulati
         report: Any = Report()
         assert service.extend_report(report) == replace(report, second_archive=service.state)
         assert node.slots == {ARCHIVE_COMMAND_SLOT: 1, SECOND_ARCHIVE_SLOT: at(12)}
-        assert await node.dcs.get(KEYS.archive) is None
+        assert (await simulation.repository.has_second(), await node.dcs.get(KEYS.archive)) == (True, None)
 
 
 @in_simulated_time

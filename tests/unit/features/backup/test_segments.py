@@ -17,6 +17,7 @@ from holdfast.features.backup.segments import (
     SegmentFetcher,
     build_segment_route,
     holds_segment,
+    install_segment,
 )
 from holdfast.system.security.tokens import Tokens
 from tests.support.features.backup.history import ARCHIVE, SIZE, at, name
@@ -44,6 +45,28 @@ def test_oldest_lsn_is_that_of_the_last_run_of_genuine_segments(tmp_path: Path, 
     contents = {number: render(number) for number in (2, 4, 5, 6)} | ({3: third} if third else {})
     wal = build_wal(tmp_path, at(7.5), contents)
     assert [wal.find_oldest_lsn(limit) for limit in (0, at(4.5), at(6))] == [at(4), at(4.5), at(6)]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_segment_is_installed_without_replacing_an_open_file(tmp_path: Path, exists: bool) -> None:
+    source = tmp_path / name(3, 7)
+    source.write_bytes(render(7))
+    wal_dir = build_wal(tmp_path / "pg_wal", 0, {7: b"part"} if exists else {}).directory
+    inodes = [path.stat().st_ino for path in wal_dir.iterdir()]
+    install_segment(source, wal_dir, None)
+    (installed,) = wal_dir.iterdir()
+    assert (installed.name, installed.read_bytes()) == (source.name, render(7))
+    assert inodes in ([], [installed.stat().st_ino])
+
+
+def test_segment_is_not_written_through_a_link(tmp_path: Path) -> None:
+    source = tmp_path / name(3, 7)
+    source.write_bytes(render(7))
+    (tmp_path / "pg_wal").mkdir()
+    (tmp_path / "other").touch()
+    (tmp_path / "pg_wal" / source.name).symlink_to(tmp_path / "other")
+    with pytest.raises(OSError, match="symbolic links"):
+        install_segment(source, tmp_path / "pg_wal", None)
 
 
 async def test_segment_comes_from_the_first_peer_with_a_valid_copy_and_silent_peers_are_named(tmp_path: Path) -> None:

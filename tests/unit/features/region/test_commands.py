@@ -17,7 +17,7 @@ RESULT = RegionResult("done", ("lag",), ("first",), {"term": 2})
     ("command", "operation", "expected"),
     [
         ("switchover --to dr --lose-slots", "switch_regions", {"target": "dr", "lose_slots": True, "force": False}),
-        ("promote --fencing-command off --skip-archive", "promote_region", {"fencing_command": "off"}),
+        ("promote --fencing-command off", "promote_region", {"fencing_command": "off", "skip_archive": False}),
         ("rejoin", "rejoin_region", {}),
         ("remove --force", "remove_region", {"force": True}),
     ],

@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.event import Event
@@ -34,6 +35,7 @@ from tests.unit.ha.test_region import DR, leader, relay, remote_report, view
 
 WORK_S = 0.15
 FEED = SlotStatus("feed", "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
+EXHAUSTED = {"streaming": False, "archive_fallback": ArchiveFallbackReport(FallbackState.EXHAUSTED, check_age_ms=0)}
 
 
 @pytest.fixture(autouse=True)
@@ -389,7 +391,7 @@ def keep_running(home: ModelRegion, standby: ModelRegion) -> None:
 async def test_interrupted_promotion_is_completed(interruption: Interruption) -> None:
     home, standby = create_regions()
     stop_primary(home, standby)
-    standby.nodes["n1"].report = {"streaming": False}
+    standby.nodes["n1"].report = dict(EXHAUSTED)
     await interruption.run(standby.run(operations.promote_region))
     await standby.run(operations.promote_region)
     assert (home.region.is_fenced, standby.region.is_primary, standby.region.term) == (True, True, 1)
@@ -424,7 +426,7 @@ async def test_promotion_needs_one_means_of_fencing(
     change(home, standby)
     is_promoted = expected in ("confirmed by its agents", "fencing command", "forced")
     with nullcontext() if is_promoted else refused(expected):
-        result = await standby.run(operations.promote_region, **options)
+        result = await standby.run(operations.promote_region, skip_archive=True, **options)
         assert (result.fields["fencing"], len(result.warnings)) == (expected, 1 + (expected == "forced"))
     assert [(node, body["fencing"]) for node, _, body in standby.requests] == [("n2", expected)] * is_promoted
     assert (home.region.is_fenced, run_command.called) == (is_fenced, "fencing command" in expected)
@@ -435,8 +437,7 @@ async def test_dry_run_of_a_promotion_fences_nothing_and_a_replaced_region_stays
     home, standby = create_regions()
     stop_primary(home, standby)
     plan = await standby.run(operations.promote_region, fencing_command=f"touch {tmp_path}/fenced", dry_run=True)
-    assert plan.steps == ("fence main: fencing command", "promote", "a step")
-    assert "the archive of main is not replayed" in plan.warnings[0]
+    assert (plan.steps, plan.warnings) == (("fence main: fencing command", "promote", "a step"), ())
     assert (home.requests, standby.requests, path_exists(tmp_path / "fenced")) == ([], [], False)
     standby.take_over()
     with refused("replaced by dr"):
@@ -446,6 +447,30 @@ async def test_dry_run_of_a_promotion_fences_nothing_and_a_replaced_region_stays
     for dry_run in (True, False):
         with lasting(0 if dry_run else 2):
             assert "already" in (await standby.run(operations.promote_region, dry_run=dry_run)).message
+
+
+@pytest.mark.parametrize(
+    ("report", "advances", "duration_s", "fact"),
+    [
+        ({"archive_fallback": ArchiveFallbackReport(FallbackState.READY, error="no access")}, False, 0, "no access"),
+        ({"streaming": False}, False, 30, "has not checked"),
+        ({"streaming": True}, True, 30, "has not checked"),
+        ({"streaming": False}, True, 40, None),
+    ],
+)
+@simulated
+async def test_archive_is_awaited_while_its_replay_advances(
+    report: Body, advances: bool, duration_s: int, fact: Any
+) -> None:
+    home, standby = create_regions(sizes=(1, 1))
+    stop_primary(home, standby)
+    node = standby.nodes["n1"]
+    node.report = dict(report)
+    standby.later(20, node.report.update, {"replay_lsn": Lsn(1)} if advances else {})
+    standby.later(40, node.report.update, EXHAUSTED)
+    with lasting(duration_s), refused(fact, "--skip-archive") if fact else nullcontext():
+        assert (await standby.run(operations.promote_region)).fields["promotion_ms"] == 40_000
+    assert (home.region.is_fenced, sum("archived WAL" in line for line in standby.lines)) == (bool(duration_s),) * 2
 
 
 @at_every_change()
@@ -509,7 +534,7 @@ async def test_removal_needs_force_unless_the_other_region_is_known_to_be_demote
     [
         ("n1", {}, "relay, streaming"),
         ("n2", {}, "standby, streaming"),
-        ("n1", {"streaming": False}, "standby"),
+        ("n1", EXHAUSTED, "standby, archive: exhausted"),
         ("n2", {"status": ServerStatus.ABSENT, "streaming": False, "alarm": "no space"}, "no data, no space"),
         ("n2", {"progress": "cloning", "streaming": False}, "cloning"),
     ],

@@ -1,14 +1,17 @@
 """The next step that ``holdfast region status`` names."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import EpochPhase, Region
 from holdfast.core.model.event import Event
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.region.rules import describe_regions, find_unlisted_clones, format_regions
 from holdfast.features.region.types import RegionView
+from holdfast.ha.region_requests import find_archive_blocker
 from tests.support.ha.builders import N1, N2, N3, make_state, report
 
 
@@ -51,3 +54,36 @@ def test_failed_rewind_is_reported_unless_the_node_has_a_list() -> None:
     (warning,) = find_unlisted_clones([*events, Event(0, "n3", "rewind.done", 3)], {"n2"})
     assert warning.startswith("n1 was cloned without listing")
     assert "refused" in warning
+
+
+EXHAUSTED = ArchiveFallbackReport(FallbackState.EXHAUSTED, check_age_ms=500)
+ABSENT = replace(EXHAUSTED, state=FallbackState.UNAVAILABLE, error="no backups")
+
+
+@pytest.mark.parametrize(
+    ("fallback", "changes", "expected"),
+    [
+        (EXHAUSTED, {}, None),
+        (ABSENT, {}, "no backups"),
+        (None, {}, "the relay n1 has not checked the archive"),
+        (replace(EXHAUSTED, check_age_ms=1500), {}, "n1 has not reached the end of the archive"),
+        (replace(EXHAUSTED, check_age_ms=None), {}, "n1 has not reached the end of the archive"),
+        (replace(EXHAUSTED, state=FallbackState.CATCHING_UP), {}, "n1 has not reached the end of the archive"),
+        (replace(ABSENT, error="timed out"), {}, "timed out"),
+        (EXHAUSTED, {"streaming": True}, "n1 still streams from the other region"),
+        (EXHAUSTED, {"replay_lsn": 2**40}, "n2 has not received all WAL from n1"),
+        (None, {"status": ServerStatus.UNRESPONSIVE}, "the relay n1 is not running"),
+    ],
+)
+def test_promotion_needs_a_check_of_the_archive_that_began_after_the_fencing(
+    fallback: ArchiveFallbackReport | None, changes: dict[str, Any], expected: str | None
+) -> None:
+    view = make_view("dr", 1)
+    relay = replace(view.reports["n1"], streaming=False, goal_state="relay", archive_fallback=fallback)
+    view = replace(view, reports={**view.reports, "n1": replace(relay, **changes)})
+    assert find_archive_blocker(view.state, view.reports, 1000) == expected
+
+
+def test_silent_relay_blocks_a_promotion_unless_the_region_is_fenced() -> None:
+    assert find_archive_blocker(make_view("dr", 1).state, {}, 1000) is not None
+    assert find_archive_blocker(make_view("dr", 1, is_fenced=True).state, {}, 1000) is None

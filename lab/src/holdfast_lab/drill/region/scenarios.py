@@ -23,6 +23,8 @@ _MAX_GAP_MS: Final = 15_000
 """Longest time without a write or a read in which a partitioned region still counts as serving."""
 _DELIVERY_S: Final = 0.5
 """Time in which a commit would reach the other region unless the proxy held it."""
+_PROMOTE: Final = ("promote", "--skip-archive")
+"""The regions of these drills have no backup repository."""
 
 
 async def _switch_there_and_back(context: RegionContext) -> None:
@@ -78,7 +80,7 @@ async def _partition_regions(context: RegionContext) -> None:
     context.report(f"the link between the regions is cut for {_PARTITION_S} s")
     context.link.set_connected(False)
     await asyncio.sleep(_PARTITION_S / 2)
-    refusal = await context.try_command(remote, "promote")
+    refusal = await context.try_command(remote, *_PROMOTE)
     is_refused = refusal.returncode != 0 and "fenc" in refusal.stderr + refusal.stdout
     context.expect(is_refused, f"a promotion without fencing was not refused for that reason: {refusal.stderr}")
     await asyncio.sleep(_PARTITION_S - (load.now_ms() - cut_ms) / 1000)
@@ -122,7 +124,7 @@ async def _force_promotion(context: RegionContext) -> None:
 
 async def _promote(context: RegionContext, *options: str) -> None:
     began_ms = context.load.now_ms()
-    stated_ms = (await context.run_command(context.remote, "promote", *options)).get("rpo_ms")
+    stated_ms = (await context.run_command(context.remote, *_PROMOTE, *options)).get("rpo_ms")
     context.stated_rpo = began_ms, stated_ms
     if stated_ms is not None:
         context.record("stated_rpo_ms", stated_ms)
