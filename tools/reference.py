@@ -145,7 +145,7 @@ FIELD_ORDER: dict[str, dict[str, tuple[str, ...]]] = {
         "rewind_checkpoint_timeout_ms": ("salvage_timeout_ms", "capture_upload_interval_ms"),
     },
     "Policy": {
-        "max_staleness_s_by_query": ("capture_timeout_s", "seed_from_backup"),
+        "max_staleness_s_by_query": ("capture_timeout_s",),
         "survivable_errors": ("objective_rto_ms", "objective_restore_ms", "objective_rpo_ms"),
         "objective_excluded_classes": (
             "game_day_faults", "game_day_schedule", "backup_full_interval_h", "backup_differential_interval_h",

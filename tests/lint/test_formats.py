@@ -17,6 +17,7 @@ REVIEWED: dict[str, str] = {
     "QuarantinedQuery.logins": "If 0.3.0 ignores or erases it, the query is restricted for all, as in 0.3.0.",
     "Policy.prewarm_max_list_kib": "It has a default in 0.3.0, and this version ignores it.",
     "Policy.prewarm_mib_per_s": "The same.",
+    "Policy.seed_from_backup": "The same.",
     **{f"{kind}Settings.timeouts.prewarm_timeout_ms": "The same." for kind in ("Node", "Proxy", "Witness")},
     "ProxySettings.proxy.server_sockets": "The same.",
     **{f"{record}.hooks.{name}": "The same." for record in ("Declaration", "HostInventory") for name in GROWTH_KEYS},

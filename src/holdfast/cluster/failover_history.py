@@ -419,8 +419,6 @@ _FAILOVER_TEMPLATES = {
     "clone.staging": "started copying {source} beside its present files",
     "reinit.cancelled": "cancelled its reinitialization, which has failed",
     "clone.started": "started cloning {source}",
-    "seed.done": "restored backup {label} instead of copying the primary",
-    "seed.failed": "could not use a backup, and copies the primary instead: {error}",
     "clone.done": "finished cloning {source}; new incarnation {incarnation}",
     "walsender.ended": "terminated a stale WAL sender that prevented {node} from reconnecting",
     "objects.restored": "restored {objects}",

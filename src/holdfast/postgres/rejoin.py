@@ -131,9 +131,6 @@ BeforeRewind = Callable[
 Installer = Callable[[Member], Awaitable[None]]
 """Function that replaces the files of the stopped server with a staged copy, which becomes the given member."""
 
-Seed = Callable[[Path, Path, ProgressCallback], Awaitable[bool]]
-"""Alternative to pg_basebackup that creates a data directory and its WAL directory, or neither and returns False."""
-
 
 async def rewind(
     instance: Instance,
@@ -476,9 +473,7 @@ def _compute_demands(layout: InstanceLayout, sizes: dict[str, int]) -> tuple[Vol
 
 
 @contextlib.asynccontextmanager
-async def stage_clone(
-    instance: Instance, source: Upstream, progress: ProgressCallback, seed: Seed | None
-) -> AsyncIterator[Installer]:
+async def stage_clone(instance: Instance, source: Upstream, progress: ProgressCallback) -> AsyncIterator[Installer]:
     """Copy ``source`` beside the present files. See `Server.stage_clone`."""
     layout = instance.layout
     was_running = instance.running
@@ -506,7 +501,7 @@ async def stage_clone(
         if path_exists(layout.incomplete_marker):
             await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
         async with _keep_reserve(layout, directories) if was_running else contextlib.nullcontext():
-            staged = await _stage_base_backup(instance, source, progress, seed, directories)
+            staged = await _stage_base_backup(instance, source, progress, directories)
         yield install
     except OSError as error:
         raise HostEnvironmentError(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
@@ -547,7 +542,7 @@ async def _keep_reserve(layout: InstanceLayout, directories: list[Path]) -> Asyn
 
 
 async def _stage_base_backup(
-    instance: Instance, source: Upstream, progress: ProgressCallback, seed: Seed | None, directories: list[Path]
+    instance: Instance, source: Upstream, progress: ProgressCallback, directories: list[Path]
 ) -> Volumes:
     """Take a base backup into the staging directories. The volumes that get one are added to ``directories``."""
     layout = instance.layout
@@ -575,13 +570,11 @@ async def _stage_base_backup(
             raise
         # Without tablespaces, a replication connection is sufficient.
         await _claim_volumes(instance, source, "", target_volumes, [])
-    wal_dir = volumes.get_staging_dir(target_volumes.wal) if target_volumes.wal else layout.staging_dir / "pg_wal"
-    options = [f"--waldir={wal_dir}"] if target_volumes.wal else []
+    options = [f"--waldir={volumes.get_staging_dir(target_volumes.wal)}"] if target_volumes.wal else []
     for oid, location in locations.items():
         pair = (location, str(volumes.get_staging_dir(target_volumes.tablespaces[oid])))
         options += ["-T", "=".join(path.replace("=", "\\=") for path in pair)]
-    if seed is None or locations or not await seed(layout.staging_dir, wal_dir, progress):
-        await _run_basebackup(instance, source, target_volumes, options, progress)
+    await _run_basebackup(instance, source, target_volumes, options, progress)
     target_volumes = replace(target_volumes, system_identifier=read_system_identifier(layout.staging_dir))
     _require_same_cluster(instance, target_volumes.system_identifier)
     # The source's version is not yet known if it accepts replication connections only.

@@ -87,7 +87,6 @@ class Server:
         self._cpu_wait = CpuWaitMeter(self.instance.list_responding_pids)
         self._writes = activity_stats.WriteCounter()
         self.before_rewind: rejoin.BeforeRewind | None = None
-        self.seed: rejoin.Seed | None = None
         self.crashes = CrashMonitor(self.instance)
         self.commit_waits = CommitWaitMonitor(self.instance)
         self.durability = DurabilityCheck(self.instance, self.commit_waits)
@@ -529,7 +528,7 @@ class Server:
         The server must not be started meanwhile. Raises CopyFailedError, another PostgresError, HostEnvironmentError
         or ConfigurationError (the directory belongs to another cluster).
         """
-        return rejoin.stage_clone(self.instance, source, progress, self.seed)
+        return rejoin.stage_clone(self.instance, source, progress)
 
     async def measure_clone(self, source: Upstream) -> CloneResources:
         """Measure what a base backup of ``source`` needs, and what is free. Raises PostgresError."""

@@ -241,21 +241,12 @@ async def test_source_gets_a_checkpoint_and_the_superuser_is_used_only_if_necess
 
 
 @pytest.mark.parametrize("has_sql", [True, False])
-@pytest.mark.parametrize("seeded", [None, False, True])
-async def test_clone_comes_from_the_seed_or_else_from_a_base_backup(
-    source: Source, has_sql: bool, seeded: bool | None
-) -> None:
-    async def seed(data_dir: Path, wal_dir: Path, progress: object) -> bool:
-        if seeded:
-            source.copy(data_dir)
-        return bool(seeded)
-
-    source.server.seed = None if seeded is None else seed
+async def test_clone_needs_only_a_replication_connection(source: Source, has_sql: bool) -> None:
     source.server.answers[STATE] = source_state() if has_sql else psycopg.OperationalError()
     source.layout.rewound_marker.touch()
     await source.server.clone(UPSTREAM, N2, source.report)
     assert (source.describe(), (source.layout.data_dir / "base/copied").exists()) == ("cloned", True)
-    assert source.list_fractions("copying") == ([] if seeded else [0.5, 1])
+    assert source.list_fractions("copying") == [0.5, 1]
 
 
 FULL = ProgramResult(1, "", "error: No space left on device")

@@ -15,6 +15,7 @@ REMOVED_SETTINGS: Final = {
     "hooks.grow_volumes": _AUTOSCALING,
     "policy.prewarm_max_list_kib": _AUTOPREWARM,
     "policy.prewarm_mib_per_s": _AUTOPREWARM,
+    "policy.seed_from_backup": "a new or reinitialized node always copies a running server",
     "proxy.server_sockets": "the proxy finds the socket of a local server itself; see `holdfast manual admin/pooling`",
     "timeouts.prewarm_timeout_ms": _AUTOPREWARM,
 }

@@ -1,4 +1,4 @@
-"""Archiving, which retains WAL through a failover, and the repository's part in building a standby."""
+"""Archiving, which retains WAL through a failover."""
 
 from functools import partial
 
@@ -6,7 +6,6 @@ from holdfast.agent.assembly import NodeAssembly
 from holdfast.features.backup.archiver import Archiver
 from holdfast.features.backup.archiver_client import EnableArchiving, SetDumping, SharedState, WaitForArchive
 from holdfast.features.backup.fallback import ArchiveFallback
-from holdfast.features.backup.seeding import Seeder
 from holdfast.features.backup.segments import build_segment_route
 from holdfast.postgres.instance import Instance
 
@@ -30,7 +29,6 @@ def install(node: NodeAssembly) -> None:
     async def wait_until_archived(request: WaitForArchive) -> object:
         return await archivers[request.repository].wait_until_archived(request.lsn)
 
-    node.server.seed = Seeder(agent, instance, first).seed
     node.services += [first.run, second.run, fallback.run]
     node.routes.append(build_segment_route(first.find_local_wal))
     node.hooks.report_extenders += [first.extend_report, second.extend_report, fallback.extend_report]

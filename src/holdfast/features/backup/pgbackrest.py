@@ -151,33 +151,23 @@ class PgBackRest:
         progress: ProgressCallback,
         *,
         locations: Mapping[str, Path] | None = None,
-        is_delta: bool = False,
         working_dir: Path | None = None,
-    ) -> int:
-        """Write a backup's files, without recovery settings, and return the number that were already correct.
+    ) -> None:
+        """Write a backup's files, without recovery settings.
 
-        ``data_dir`` exists, and is empty unless ``is_delta``. A tablespace goes to its entry in ``locations``, by OID,
-        or else below ``tablespace_dir``. All paths are absolute. The program outlives a caller that is killed;
-        `kill_programs_in` finds it by ``working_dir``.
+        ``data_dir`` exists and is empty. A tablespace goes to its entry in ``locations``, by OID, or else below
+        ``tablespace_dir``. All paths are absolute. The program outlives a caller that is killed; `kill_programs_in`
+        finds it by ``working_dir``.
         """
-        reused_files = 0
-
-        def read_line(line: str) -> None:
-            nonlocal reused_files
-            reused_files += "exists and matches backup" in line
-            _report(progress, line)
-
         # --type=preserve would omit postgresql.auto.conf. The timeline to replay need not be the latest.
         options = [f"--set={label}", f"--pg1-path={data_dir}", "--target-timeline=current"]
         options.append(f"--tablespace-map-all={tablespace_dir}")
         if locations:  # pgBackRest refuses a mapping for a tablespace that the backup lacks
             mapped = sorted(locations.keys() & await self.read_tablespaces(label))
             options += [f"--tablespace-map={oid}={locations[oid]}" for oid in mapped]
-        if is_delta:
-            options.append("--delta")
+        read_line = partial(_report, progress)
         await self._run(f"restore backup {label}", ["restore", *options], on_line=read_line, working_dir=working_dir)
         await run_on_disk_thread(partial(_remove_recovery_settings, data_dir))
-        return reused_files
 
     async def verify(self) -> tuple[set[str], int]:
         """Read every stored file. Return the labels of the intact backups, and the number of segments if all are."""

@@ -112,8 +112,6 @@ class BackupSettings(RepositorySettings):
 class BackupPolicy(DynamicSettings):
     """Fields of the policy: the schedule and the uses of backups."""
 
-    seed_from_backup: bool = False
-    """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
     objective_restore_ms: int | None = Field(None, ge=0)
     """Recovery time objective for a restore from backups, if it differs from `objective_rto_ms`."""
     backup_full_interval_h: int = Field(168, ge=0, le=8760)

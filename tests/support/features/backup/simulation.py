@@ -168,11 +168,9 @@ class Engine:
         progress: Callable[[float], None],
         *,
         locations: Mapping[str, Path] | None = None,
-        is_delta: bool = False,
         working_dir: Path | None = None,
-    ) -> int:
-        existing = {path for path in list_tree(data_dir) if (data_dir / path).is_file()}
-        assert ("PG_VERSION" in existing) if is_delta else not os.listdir(data_dir)
+    ) -> None:
+        assert not os.listdir(data_dir)
         write_files(data_dir, self.files)
         self._read(label)
         (data_dir / "pg_tblspc").mkdir()
@@ -183,7 +181,6 @@ class Engine:
         self.restored = next(backup for backup in self.backups if backup.label == label)
         self.simulation.now_s += COPY_S
         progress(1)
-        return len(existing - {"PG_VERSION"})
 
     def _read(self, name: str) -> None:
         self.simulation.on_step()
