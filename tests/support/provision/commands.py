@@ -115,7 +115,7 @@ LOCAL = {
         "run witness",
         "cluster dcs member",
     ),
-    "changes the data directory on its own host": ("cluster release", "restore"),
+    "changes the data directory on its own host": ("adopt", "cluster release", "restore"),
     "manages a cluster on one machine": ("up", "down", "demo", "lab drill history", "lab drill list", "lab drill run"),
     "needs no cluster": (
         *(
