@@ -53,7 +53,8 @@ def _list_forms(result: DrillResult) -> list[tuple[str, OutcomeCounts]]:
     return [(form, counts) for form, counts in forms.items() if counts is not None]
 
 
-def format_summary(result: DrillResult) -> list[str]:
+def format_summary(result: DrillResult, *, by_form: bool = True) -> list[str]:
+    """Return sentences about a run. With ``by_form``, errors are also counted for each form of write."""
     writes = result.writes
     connections = result.connections
     if result.protected is not None and result.unprotected is not None:
@@ -81,6 +82,7 @@ def format_summary(result: DrillResult) -> list[str]:
             f"{format_count(failed)} {'write was' if failed == 1 else 'writes were'} not acknowledged "
             f"({format_count(writes.unknown)} in doubt, {format_count(writes.errors)} failed)."
         )
+    if failed and by_form:
         parts += [
             f"Of the {form}, {counts.errors + counts.unknown:,} had an error." for form, counts in _list_forms(result)
         ]
@@ -95,7 +97,7 @@ def format_summary(result: DrillResult) -> list[str]:
 
 def format_brief_summary(result: DrillResult) -> list[str]:
     """Return the lines with which the demo ends. The phases and the targets are left to the report."""
-    lines = format_summary(result)
+    lines = format_summary(result, by_form=False)
     if result.report is not None:
         lines.append(f"Charts and details: {result.report}")
     lines += [f"The cluster's own incident report: {path}" for path in result.incident_reports]
