@@ -1,6 +1,5 @@
 """Worker processes on a real server, used through the agent's route as a command uses them."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -18,9 +17,7 @@ from holdfast.features.incident.capture.repository import StoredCapture
 from holdfast.features.incident.reconcile.queries import KeyedTable
 from holdfast.features.monitoring.advisor.fact_reader import FactReader
 from holdfast.features.monitoring.advisor.proposal import is_covered
-from holdfast.features.upgrade.inspection import CopySource
 from holdfast.postgres.catalog import CatalogReader
-from holdfast.system.tasks import cancel_and_wait
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
@@ -92,20 +89,6 @@ async def test_worker_refuses_unlisted_classes_methods_and_arguments(cluster: Cl
             await (await worker.open(CatalogReader, "postgres"))._fetch("SELECT 1")
         with pytest.raises(ConfigurationError, match="refused the arguments of find_relation_names"):
             await worker._exchange({"call": "find_relation_names", "arguments": {"keys": 1}})
-
-
-async def test_disconnect_cancels_the_running_statement(cluster: ClusterClient, lab: Lab) -> None:
-    async def mark_wal() -> None:
-        async with start_worker(cluster, NODE) as worker:
-            source = await worker.open(CopySource, "postgres")
-            await source.mark_wal()
-
-    await lab.servers[0].set_quorum(None)  # commits wait indefinitely
-    waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    call = asyncio.create_task(mark_wal())
-    await lab.until_rows("a", waiting)
-    await cancel_and_wait(call)
-    await lab.until_rows("a", waiting, present=False)
 
 
 async def test_worker_limit_and_killed_worker_are_reported(

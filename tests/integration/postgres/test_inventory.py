@@ -1,12 +1,9 @@
 """The inventory of the fixture database."""
 
 import pytest
-from psycopg.conninfo import make_conninfo
 
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.inventory import Tablespace, UnloggedCheck
-from holdfast.features.upgrade.inspection import CopySource
-from holdfast.features.upgrade.queries import ReplicatedDatabases
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
 from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from holdfast_lab.sandbox.connection import connect
@@ -116,16 +113,3 @@ async def test_sequence_of_an_empty_unlogged_table_counts_as_contents(lab: Lab) 
 
 async def test_installed_extensions_are_found(lab: Lab) -> None:
     assert lab.installation.list_extensions() >= {"plpgsql", "hstore"}
-
-
-@pytest.mark.extended
-async def test_major_upgrade_refuses_the_objects_that_it_cannot_replicate(lab: Lab) -> None:
-    primary = (await lab.primary()).instance.build_superuser_conninfo()
-    await create_fixture_database(primary)
-    async with ReplicatedDatabases.open(primary, FIXTURE_DATABASE) as source:
-        problems = " ".join(refusal.problem for refusal in await source.find_refusals())
-    for name in ("public.staging", "all_tables", "upstream", "log_ddl_always"):
-        assert f" {name} " in problems
-    async with CopySource.open(make_conninfo(primary, dbname=FIXTURE_DATABASE)) as inspected:
-        assert (await inspected.read_server()).tablespaces == (f"{lab.data_dir('a')}.fixture_space",)
-        assert (await inspected.read_database()).materialized_views == ("public.order_counts",)

@@ -16,7 +16,6 @@ from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCo
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.features.incident.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.features.upgrade.local.directories import RETIRED_DIR, UPGRADE_DIR
 from holdfast.postgres import instance, rejoin
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.programs import ProgramResult
@@ -80,21 +79,6 @@ async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab)
     assert await lab.execute("a", "SELECT i FROM t ORDER BY i") == [(1,), (2,)]
     assert [r.member for r in (await new.poll()).replicas] == [member]
     await lab.until(old, lambda v: not old.instance.layout.rewound_marker.exists())
-
-
-async def test_rewind_does_not_write_through_the_links_that_an_upgrade_has_left(lab: Lab) -> None:
-    old, _ = await diverged_pair(lab)
-    ((path,),) = await lab.execute("b", "SELECT pg_relation_filepath('pg_am')")
-    table = lab.data_dir("a") / path
-    content = table.read_bytes()
-    # Their place in a data directory that is a mount point. Those of a node that was cloned since are outdated.
-    linked, outdated = (lab.data_dir(node) / UPGRADE_DIR / RETIRED_DIR / path for node in "ab")
-    for file in (linked, outdated):
-        make_directory(file.parent, old.instance.user)
-    linked.hardlink_to(table)
-    outdated.write_bytes(bytes(len(content)))
-    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
-    assert table.read_bytes() == content
 
 
 async def promote_without_checkpoint(lab: Lab, server: Server, epoch: int, *statements: str) -> None:

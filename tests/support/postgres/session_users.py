@@ -2,6 +2,8 @@
 
 import re
 
+from tests.support.postgres.lab import Lab
+
 OWNER = "author"
 KINDS = frozenset(
     """index_expression index_predicate check domain default generated trigger always_trigger replica_trigger
@@ -97,3 +99,18 @@ TABLE app.items
 def list_kinds(log: str, *, as_superuser: bool) -> set[str]:
     """Return the kinds of objects whose code ran in the session of a superuser, or in that of another role."""
     return set(re.findall(rf"LOG:  user code <(\w+)> superuser <{'t' if as_superuser else 'f'}>", log))
+
+
+PLANNED = {"index_expression", "index_predicate", "statistics"}
+
+
+async def create_shop(lab: Lab) -> None:
+    await lab.execute("a", "CREATE DATABASE shop")
+    async with await lab.connect("a", dbname="shop") as admin:
+        await admin.execute(SCHEMA)
+
+
+async def read_final_log(lab: Lab) -> str:
+    await lab.execute("a", "DO $$ BEGIN RAISE LOG 'end of test'; END $$")
+    await lab.until_log("a", "end of test")
+    return lab.server_log("a")

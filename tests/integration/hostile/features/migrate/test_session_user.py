@@ -12,10 +12,9 @@ from holdfast.features.backup.rescue.types import LoadRequest, RescueRequest
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast_lab.sandbox.connection import remove_check
-from tests.integration.hostile.test_session_user_in_changes import PLANNED, create_shop, read_final_log
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.lab import Lab
-from tests.support.postgres.session_users import list_kinds
+from tests.support.postgres.session_users import PLANNED, create_shop, list_kinds, read_final_log
 
 pytestmark = pytest.mark.live
 

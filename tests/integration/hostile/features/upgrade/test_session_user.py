@@ -16,23 +16,9 @@ from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.inventory import bind_fetch
 from holdfast_lab.sandbox.connection import remove_check
 from tests.support.postgres.lab import Lab
-from tests.support.postgres.session_users import OWNER, SCHEMA, list_kinds
+from tests.support.postgres.session_users import OWNER, PLANNED, create_shop, list_kinds, read_final_log
 
 pytestmark = pytest.mark.live
-
-PLANNED = {"index_expression", "index_predicate", "statistics"}
-
-
-async def create_shop(lab: Lab) -> None:
-    await lab.execute("a", "CREATE DATABASE shop")
-    async with await lab.connect("a", dbname="shop") as admin:
-        await admin.execute(SCHEMA)
-
-
-async def read_final_log(lab: Lab) -> str:
-    await lab.execute("a", "DO $$ BEGIN RAISE LOG 'end of test'; END $$")
-    await lab.until_log("a", "end of test")
-    return lab.server_log("a")
 
 
 async def test_apply_and_the_reads_of_an_upgrade(lab: Lab) -> None:
