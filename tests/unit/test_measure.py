@@ -95,6 +95,15 @@ def test_busy_machine_is_refused(results: Path, monkeypatch: pytest.MonkeyPatch)
     assert list_recorded(results) == []
 
 
+def test_run_on_a_busy_machine_gives_no_figure(results: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(psutil, "cpu_percent", lambda *_, **__: [90.0, 90.0])
+    assert command.main(["--only", "timed", "--busy"]) == 0
+    assert list_recorded(results) == ["timed"]
+    assert "| `timed` | 1 of 1 | passed | a |" in pages.PAGE.read_text()
+    assert "No figure has been recorded yet." in pages.PAGE.read_text()
+    assert command.list_missing(["timed"], 5, None, is_busy=False)[0].missing == 5
+
+
 def test_interrupted_run_is_not_recorded(results: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(execution, "list_items", lambda: ["timed", "interrupted"])
     assert command.main([]) == 130

@@ -8,6 +8,7 @@ The exit status is 1 if a run of this invocation failed, 2 after a refusal, and 
 import argparse
 import functools
 import json
+import os
 import signal
 import statistics
 import subprocess
@@ -47,18 +48,21 @@ class MissingRuns:
     duration_s: float | None
 
 
-def read_counted_runs(since: str | None) -> list[Run]:
-    """Return the runs of this version, and with ``since`` only those whose code includes that commit."""
-    runs = [run for run in read_runs(RESULTS) if run.version == __version__]
+def read_counted_runs(since: str | None, is_busy: bool) -> list[Run]:
+    """Return the runs of this version, and with ``since`` only those whose code includes that commit.
+
+    A run on a busy machine counts only if ``is_busy``.
+    """
+    runs = [run for run in read_runs(RESULTS) if run.version == __version__ and (is_busy or not run.busy)]
     if since is None:
         return runs
     is_recent = functools.cache(lambda commit: execution.contains_commit(commit, since))
     return [run for run in runs if is_recent(run.commit)]
 
 
-def list_missing(items: Sequence[str], wanted: int, since: str | None) -> list[MissingRuns]:
+def list_missing(items: Sequence[str], wanted: int, since: str | None, is_busy: bool) -> list[MissingRuns]:
     history = read_runs(RESULTS)
-    counted = read_counted_runs(since)
+    counted = read_counted_runs(since, is_busy)
     remaining = []
     for item in items:
         own = select_runs(counted, item)
@@ -82,24 +86,28 @@ def print_missing(remaining: Sequence[MissingRuns]) -> None:
 def write_pages(items: Sequence[str]) -> None:
     for path, text in {**render_pages(items, read_runs(RESULTS)), **drills.render_pages()}.items():
         # A rename leaves a whole page after an interruption.
-        temporary = path.with_name(f".{path.name}.new")
+        temporary = path.with_name(f".{path.name}.{os.getpid()}")
         temporary.write_text(text)
         temporary.replace(path)
 
 
-def record_run(item: str) -> Run:
+def record_run(item: str, is_busy: bool) -> Run:
     """Run an item once, and store its result. Raises `RefusalError`."""
     execution.check_build()
     commit = execution.find_code_commit()
-    execution.wait_until_idle()
+    if not is_busy:
+        execution.wait_until_idle()
     directory = REPORTS / f"{item}-{datetime.now(UTC):%Y%m%d-%H%M%S.%f}"
     print(f"{item}: running; see {directory / execution.LOG_FILE}", file=sys.stderr)
     run = execution.execute(item, commit, directory)
     execution.check_build()
     if execution.find_code_commit() != commit:
         raise RefusalError(f"the code changed during the run of {item}: repeat the command")
+    if is_busy:
+        run = run.model_copy(update={"busy": True, "figures": []})
     append_run(RESULTS, run)
-    if (result_file := directory / execution.RESULT_FILE).exists():
+    result_file = directory / execution.RESULT_FILE
+    if result_file.exists() and not is_busy:
         # The pages about the shop and about frameworks show their drill's last run in full.
         guide.store_results([result_file], run.machine)
         frameworks.store_result([result_file], run.machine)
@@ -117,6 +125,7 @@ def parse_options(arguments: Sequence[str], items: Sequence[str]) -> argparse.Na
     add("--skip", nargs="+", default=[], metavar="NAME", help="omit these")
     add("--runs", type=int, default=MIN_RUNS, help="runs that each item should have [%(default)s]")
     add("--since", metavar="COMMIT", help="count only the runs of this commit's code or later code, such as HEAD")
+    add("--busy", action="store_true", help="run beside other work, and record only whether each run passes")
     add("--json", action="store_true", help="print the new and the missing runs as one JSON object")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--dry-run", action="store_true", help="only list the missing runs")
@@ -151,8 +160,11 @@ def main(arguments: Sequence[str]) -> int:
     recorded = []
     status = 0
     try:
-        while not options.dry_run and (item := choose_next(selected, read_counted_runs(options.since), options.runs)):
-            recorded.append(record_run(item))
+        while not options.dry_run:
+            item = choose_next(selected, read_counted_runs(options.since, options.busy), options.runs)
+            if item is None:
+                break
+            recorded.append(record_run(item, options.busy))
             write_pages(items)
         status = int(not all(run.passed for run in recorded))
     except RefusalError as error:
@@ -161,7 +173,7 @@ def main(arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         print("interrupted: repeat the command to continue", file=sys.stderr)
         status = 130
-    remaining = list_missing(selected, options.runs, options.since)
+    remaining = list_missing(selected, options.runs, options.since, options.busy)
     if options.json:
         runs = [run.model_dump(mode="json") for run in recorded]
         print(json.dumps({"runs": runs, "missing": [asdict(entry) for entry in remaining]}, indent=2))

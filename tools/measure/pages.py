@@ -33,8 +33,8 @@ def render_pages(items: Sequence[str], runs: Sequence[Run]) -> dict[Path, str]:
 
 
 def select_current(runs: Sequence[Run], item: str) -> list[Run]:
-    """Return an item's runs at its newest commit if they suffice for a figure, and otherwise all of them."""
-    own = select_runs(runs, item)
+    """Return an item's runs on an idle machine: those of its newest commit if they suffice for a figure, or all."""
+    own = [run for run in select_runs(runs, item) if not run.busy]
     newest = [run for run in own if run.commit == own[-1].commit]
     return newest if len(newest) >= MIN_RUNS else own
 
@@ -126,7 +126,7 @@ def format_figures(items: Sequence[str], runs: Sequence[Run]) -> str:
     if not rows:
         return _format_paragraph("No figure has been recorded yet.")
     header = "Drill or benchmark", "Measurement", "Median (range)", "Runs", "Target", "Result"
-    return _describe_conditions(runs) + _format_table(header, rows)
+    return _describe_conditions([run for run in runs if not run.busy]) + _format_table(header, rows)
 
 
 def format_runs(items: Sequence[str], runs: Sequence[Run]) -> str:

@@ -36,6 +36,8 @@ class Run(BaseModel):
     passed: bool
     problem: str = ""
     """The first reason why the run failed."""
+    busy: bool = False
+    """True if the machine had other work. Such a run has no figures."""
     figures: list[Measurement] = []
     software: dict[str, str] = {}
     """The versions of other programs, by name."""
