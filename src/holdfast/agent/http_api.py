@@ -46,6 +46,7 @@ from holdfast.core.model.errors import (
     HoldfastError,
     HostEnvironmentError,
     PostgresError,
+    RefusedError,
     StoredStateError,
 )
 from holdfast.core.model.event import Event, HlcTimestamp
@@ -303,7 +304,8 @@ class AgentApi:
                 return web.Response(status=503, text=f"could not list the sessions: {error}\n")
             return web.json_response(body=AffectedSessions((), work).to_json())
         lines = await self._backend.control.describe_sessions(changes_primary="switchover" in request.query)
-        return web.json_response(body=AffectedSessions(tuple(lines)).to_json())
+        blocked = self._backend.control.list_blocked_standbys()
+        return web.json_response(body=AffectedSessions(tuple(lines), blocked_standbys=tuple(blocked)).to_json())
 
     async def _handle_replication(self, request: web.Request) -> web.StreamResponse:
         try:
@@ -340,6 +342,8 @@ class AgentApi:
                 ok, message = await operation(body)
             except ConfigurationError as error:
                 return web.json_response({"ok": False, "message": str(error)}, status=400)
+            except RefusedError as error:
+                return web.json_response({"ok": False, "message": str(error), "code": error.code}, status=409)
             finally:
                 CURRENT_REQUESTER.reset(context_token)
             return web.json_response({"ok": ok, "message": message}, status=200 if ok else 409)

@@ -7,11 +7,17 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import NODE_NAME, NodeOperation
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
+from holdfast.core.model.errors import (
+    ConfigurationError,
+    DcsUnavailableError,
+    PostgresError,
+    RefusalCode,
+    RefusedError,
+    StoredStateError,
+)
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.membership import (
     RETRY_MESSAGE,
-    ChangeRefusedError,
     check_replication_capacity,
     plan_node_change,
     remove_from_policy,
@@ -50,12 +56,13 @@ async def request_node_change(
 ) -> tuple[bool, str]:
     """Check a request and record it in the cluster state; the HA loops carry it out.
 
-    The message is a summary followed by one line for each step. Raises ConfigurationError for a malformed ``body``.
+    The message is a summary followed by one line for each step. Raises `RefusedError`, and `ConfigurationError` for
+    a malformed ``body``.
     """
     operation, node, dry_run, if_exists = _parse_request(body)
     state = o.cluster_state if o is not None and o.state_problem is None else None
     if o is None or state is None or o.member is None or not (state.leader == o.member or state.relay == o.node):
-        return False, RETRY_MESSAGE
+        raise RefusedError(RETRY_MESSAGE, RefusalCode.TRY_AGAIN)
     if state.upstream_node is None:
         return False, str(state.no_primary_reason)
     is_pending = state.node_change is not None and state.node_change.node == node
@@ -74,15 +81,16 @@ async def request_node_change(
                 new_state = new_state.with_relay(plan.relay, state.committed.epoch, state.region)
             revision = await dcs.compare_and_swap(keys.cluster_state, new_state.to_json(), o.cluster_state_revision)
             if revision is None:
-                return False, RETRY_MESSAGE
+                raise RefusedError(RETRY_MESSAGE, RefusalCode.TRY_AGAIN)
             record_event(operation=operation.value, node=node)
             dcs_cache.update_cluster_state(new_state, revision)
         elif not dry_run and operation is NodeOperation.REMOVE and node not in state.voters:
             if not await delete_node_records(dcs, keys, node, o.cluster_state_revision):
-                return False, RETRY_MESSAGE
+                raise RefusedError(RETRY_MESSAGE, RefusalCode.TRY_AGAIN)
         elif not dry_run and not await _is_current(dcs, keys, o.cluster_state_revision):
-            return False, RETRY_MESSAGE  # "nothing to do" must not rest on an outdated cache
-    except (ChangeRefusedError, DcsUnavailableError, PostgresError, StoredStateError) as error:
+            # "Nothing to do" must not rest on an outdated cache.
+            raise RefusedError(RETRY_MESSAGE, RefusalCode.TRY_AGAIN)
+    except (DcsUnavailableError, PostgresError, StoredStateError) as error:
         return False, str(error)
     return True, "\n".join((plan.summary, *plan.steps))
 

@@ -34,6 +34,8 @@ from holdfast.core.model.errors import (
     DcsUnavailableError,
     HoldfastError,
     PostgresError,
+    RefusalCode,
+    RefusedError,
     StoredStateError,
 )
 from holdfast.core.model.event import HlcTimestamp
@@ -298,9 +300,14 @@ class ClusterControl:
         backends = [] if server is None else await server.list_backends()
         return tuple(backend for backend in backends if backend.is_slow)
 
+    def list_blocked_standbys(self) -> list[str]:
+        """Return the standbys whose transactions block their WAL replay."""
+        o = self._last_observation()
+        return [] if o is None else list_blocked_standbys(o)
+
     def _build_drained_server(self, o: Observation, *, changes_primary: bool) -> DrainedServer | None:
         def list_blocked() -> list[str]:
-            return list_blocked_standbys(self._last_observation() or o) if changes_primary else []
+            return self.list_blocked_standbys() if changes_primary else []
 
         def list_replaying() -> list[str]:
             return list_replaying_standbys(self._last_observation() or o)
@@ -482,6 +489,7 @@ class ClusterControl:
         """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this.
 
         A standby answers the dry run of its own reinitialization, because only it can check its space and its source.
+        Raises `RefusedError` for a refusal that has a code.
         """
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
         o = self._last_observation()
@@ -490,13 +498,13 @@ class ClusterControl:
             try:
                 await self.check_clone()
             except HoldfastError as error:
-                return False, str(error)
+                raise RefusedError(str(error), RefusalCode.CANNOT_COPY) from error
             return True, f"{o.node} has the space and the connections for a copy"
         count_free = self._server.count_free_replication
         return await request_node_change(body, o, self._dcs, self._dcs_cache, self._keys, record, count_free)
 
     async def change_region(self, body: dict[str, Any]) -> tuple[bool, str]:
-        """Execute a `RegionRequest`. Raises ConfigurationError if it is malformed."""
+        """Execute a `RegionRequest`. Raises `ConfigurationError` if it is malformed, and `RefusedError`."""
         try:
             request = RegionRequest.from_json(json.dumps(body).encode())
         except StoredStateError as error:
@@ -522,10 +530,12 @@ class ClusterControl:
             timestamp = self._event_log.take_timestamp()
             value = change.state.to_json()
             revision = await self._dcs.compare_and_swap(self._keys.cluster_state, value, o.cluster_state_revision)
+        except RefusedError:
+            raise
         except HoldfastError as error:
             return False, str(error)
         if revision is None:
-            return False, CONCURRENT_CHANGE_MESSAGE
+            raise RefusedError(CONCURRENT_CHANGE_MESSAGE, RefusalCode.TRY_AGAIN)
         self._record(change.event, change.state.epoch, timestamp, **change.detail)
         self._dcs_cache.update_cluster_state(change.state, revision)
         return True, message
@@ -553,7 +563,7 @@ class ClusterControl:
             if dry_run:
                 return o
             await wait.pause()
-        raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+        raise RefusedError(CONCURRENT_CHANGE_MESSAGE, RefusalCode.TRY_AGAIN)
 
     async def _wait_for_candidate(self, o: Observation, state: ClusterState) -> Observation:
         """Return an observation in which the candidate has the WAL that the relay has in ``o``, or raise."""
@@ -564,14 +574,15 @@ class ClusterControl:
                 raise HoldfastError(f"could not promote the region: {blocker}")
             latest = self._last_observation()
             if latest is None or latest.cluster_state != state or latest.state_problem is not None:
-                raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+                raise RefusedError(CONCURRENT_CHANGE_MESSAGE, RefusalCode.TRY_AGAIN)
             o = latest
         return o
 
     async def _switch_regions(self, o: Observation, request: RegionRequest) -> tuple[bool, str]:
-        node, message = region_requests.select_switchover_node(o, None)
-        if node is None or o.region is None:
-            return False, message
+        select = region_requests.select_switchover_node
+        node, message = select(o, None)
+        if node is None or o.region is None:  # the reports of the other region can be a second old
+            raise RefusedError(message, RefusalCode.TRY_AGAIN)
         try:
             slots = await self._list_slots()
         except HoldfastError as error:
@@ -583,10 +594,14 @@ class ClusterControl:
         if request.dry_run:
             steps = region_requests.describe_switchover_steps(o, o.region.peer, request.drain)
             return True, "\n".join((message, *steps, *await self.describe_sessions()))
-        select = region_requests.select_switchover_node
-        return await self.switchover(
+        is_accepted, message = await self.switchover(
             None, select, force=request.force, region=o.region, accepted_slots=slots, drain=request.drain
         )
+        if not is_accepted:
+            node, _ = select(self._last_observation() or o, None)
+            if node is None or self.cluster_state != o.cluster_state:
+                raise RefusedError(message, RefusalCode.TRY_AGAIN)
+        return is_accepted, message
 
     async def find_demotion_blocker(self) -> str | None:
         """Return why the stopped primary must not complete its switchover, or None."""

@@ -62,6 +62,8 @@ class AgentReply:
     status: int
     ok: bool
     message: str
+    code: str = ""
+    """The `RefusalCode`, if the refusal has one."""
 
 
 class WorkerChannel:
@@ -207,7 +209,7 @@ class AgentClient:
             raise AgentUnavailableError(f"invalid response to {path}: {error}") from error
         if not isinstance(payload, dict):
             return AgentReply(status, False, str(payload))
-        return AgentReply(status, bool(payload.get("ok")), str(payload.get("message")))
+        return AgentReply(status, bool(payload.get("ok")), str(payload.get("message")), str(payload.get("code", "")))
 
     async def get[T](self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
         """Return the body of ``GET path`` as ``parse`` converts it, for a route that has no method of its own."""

@@ -84,18 +84,23 @@ def restart(
 @click.command("restart")
 @click.argument("name")
 @click.option("--agent", is_flag=True, help="Restart the agent or witness instead. PostgreSQL keeps running.")
+@click.option("--if-member", is_flag=True, help="With --agent, do nothing if NAME is not a member of the cluster.")
 @_dry_run_option
 @_force_option
 @drain_options
 @cluster_options
 @json_option
-def restart_one(name: str, agent: bool, dry_run: bool, force: bool, drain: DrainOptions, as_json: bool) -> None:
+def restart_one(
+    name: str, agent: bool, if_member: bool, dry_run: bool, force: bool, drain: DrainOptions, as_json: bool
+) -> None:
     """Restart PostgreSQL on one node. A primary keeps its role, and the proxies hold new statements meanwhile."""
     from holdfast.cluster.restart import restart_agents, restart_node
 
     progress = StepPrinter(quiet=as_json)
     if agent:
-        steps = run_with_cluster(lambda cluster: restart_agents(cluster, progress, node=name, dry_run=dry_run))
+        steps = run_with_cluster(
+            lambda cluster: restart_agents(cluster, progress, node=name, if_member=if_member, dry_run=dry_run)
+        )
     else:
         steps = run_with_cluster(
             lambda cluster: restart_node(cluster, name, progress, dry_run=dry_run, force=force, drain=drain)

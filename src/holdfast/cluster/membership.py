@@ -14,11 +14,11 @@ from holdfast.cluster.dcs_members import change_members, describe_member_changes
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState, NodeChange, NodeOperation, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, RefusalCode, RefusedError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.health_checks import find_finding
-from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
+from holdfast.ha.membership import NO_AGENT_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.zones import ZoneRule
 from holdfast.system.waiting import Wait
@@ -131,7 +131,7 @@ async def _check_clone(cluster: ClusterClient, node: str) -> None:
     body = {"operation": NodeOperation.REINIT.value, "node": node, "dry_run": True}
     with contextlib.suppress(AgentUnavailableError):
         reply = await cluster.agent_client(node).submit("/membership", body, INVENTORY_REQUEST_TIMEOUT_MS)
-        if not reply.ok and reply.message != RETRY_MESSAGE:
+        if reply.code == RefusalCode.CANNOT_COPY:
             raise HoldfastError(f"cannot reinit {node}, which is left unchanged: {reply.message}")
 
 
@@ -141,8 +141,8 @@ async def _needs_local_node(cluster: ClusterClient, operation: NodeOperation, no
         return False
     try:
         await _submit(cluster, operation, node, dry_run=True)
-    except HoldfastError as error:
-        if NO_AGENT_MESSAGE.format(node=node) not in str(error):
+    except RefusedError as error:
+        if error.code != RefusalCode.NO_AGENT:
             raise
         return True
     return False
@@ -174,8 +174,9 @@ async def _submit(
                 if reply.ok:
                     return reply.message.splitlines()
                 reason = reply.message
-                if not (is_starting or reason == RETRY_MESSAGE or reply.status == HTTPStatus.SERVICE_UNAVAILABLE):
-                    break
+                is_transient = reply.code == RefusalCode.TRY_AGAIN or reply.status == HTTPStatus.SERVICE_UNAVAILABLE
+                if not (is_starting or is_transient):
+                    raise RefusedError(f"cannot {operation.value} {node}: {reason}", reply.code)
         if not await wait.pause():
             break
     raise HoldfastError(f"cannot {operation.value} {node}: {reason}")

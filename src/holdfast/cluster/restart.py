@@ -179,14 +179,22 @@ async def abort_rolling_restart(cluster: ClusterClient, progress: Progress, *, d
 
 
 async def restart_agents(
-    cluster: ClusterClient, progress: Progress, *, node: str | None = None, dry_run: bool = False
+    cluster: ClusterClient,
+    progress: Progress,
+    *,
+    node: str | None = None,
+    if_member: bool = False,
+    dry_run: bool = False,
 ) -> list[RestartStep]:
     """Re-execute one agent or witness, or all in turn with the primary's last. Raises `HoldfastError`.
 
-    PostgreSQL keeps running, so repeating the call after an interruption does no harm.
+    PostgreSQL keeps running, so repeating the call after an interruption does no harm. With ``if_member``, a ``node``
+    that is no member gives no steps instead of an error.
     """
     voters = (*cluster.witnesses, *cluster.nodes)
     if node is not None and node not in voters:
+        if if_member:
+            return []
         raise ConfigurationError(f"there is no node {node}; the nodes and witnesses are {', '.join(voters)}")
     state = await cluster.read_cluster_state()
     primary = None if state is None else state.committed.leader.node

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
 from typing import Any
 
@@ -20,7 +19,6 @@ from holdfast.core.model.drain import (
     SESSIONS_PATH,
     AffectedSessions,
     DrainOptions,
-    describe_conflict,
 )
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
@@ -47,8 +45,8 @@ async def switch_over(
     cluster_state = await _require_serving(cluster)
     if progress is not None:
         leader = cluster_state.committed.leader.node
-        lines = await report_sessions(cluster.agent_client(leader), leader, progress, is_switchover=True)
-        for line in await _describe_blocking_reports(cluster, lines):
+        sessions = await report_sessions(cluster.agent_client(leader), leader, progress, is_switchover=True)
+        for line in await _describe_blocking_work(cluster, sessions):
             progress(line)
     body = {"target": target} | _select_true(force=force, lose_slots=lose_slots)
     _, *terminated = (await _request_switchover(cluster, cluster_state, body, drain)).splitlines()
@@ -64,29 +62,28 @@ async def switch_over(
 
 async def report_sessions(
     agent: AgentClient, node: str, progress: Progress, *, is_switchover: bool = False
-) -> Sequence[str]:
+) -> AffectedSessions:
     """Name and return the sessions that a stop of a node's server would end. The drain does not depend on this."""
-    lines = await _fetch_sessions(agent, f"{SESSIONS_PATH}?switchover" if is_switchover else SESSIONS_PATH)
-    for line in lines:
+    sessions = await _fetch_sessions(agent, f"{SESSIONS_PATH}?switchover" if is_switchover else SESSIONS_PATH)
+    for line in sessions.lines:
         progress(f"{node}: {line}")
-    return lines
+    return sessions
 
 
-async def _fetch_sessions(agent: AgentClient, path: str) -> Sequence[str]:
+async def _fetch_sessions(agent: AgentClient, path: str) -> AffectedSessions:
     try:
-        return (await agent.get(path, AffectedSessions.from_json, 3 * DrainTimeouts().survey_ms)).lines
+        return await agent.get(path, AffectedSessions.from_json, 3 * DrainTimeouts().survey_ms)
     except AgentUnavailableError as error:
-        return (f"could not list the sessions: {error}",)
+        return AffectedSessions((f"could not list the sessions: {error}",))
 
 
-async def _describe_blocking_reports(cluster: ClusterClient, primary_lines: Sequence[str]) -> list[str]:
+async def _describe_blocking_work(cluster: ClusterClient, primary: AffectedSessions) -> list[str]:
     """Name the work on the standbys that the primary reports as blocked. Only their own agents can list it."""
-    reports: list[str] = []
-    for node in cluster.nodes:
-        if AWAITED_PREFIX + describe_conflict(node) in primary_lines:
-            lines = await _fetch_sessions(cluster.agent_client(node), SESSIONS_PATH)
-            reports += [f"{node}: {line}" for line in lines if line.startswith(AWAITED_PREFIX)]
-    return reports
+    lines: list[str] = []
+    for node in primary.blocked_standbys:
+        sessions = await _fetch_sessions(cluster.agent_client(node), f"{SESSIONS_PATH}?work")
+        lines += [f"{node}: {AWAITED_PREFIX}{backend.describe()}" for backend in sessions.slow_work]
+    return lines
 
 
 async def dry_run_switchover(
@@ -100,8 +97,10 @@ async def dry_run_switchover(
     """Return the steps that a switchover would take."""
     _check_target(cluster, target)
     body = {"target": target, "dry_run": True} | _select_true(force=force, lose_slots=lose_slots)
-    lines = (await _request_switchover(cluster, await _require_serving(cluster), body, drain)).splitlines()
-    return lines + await _describe_blocking_reports(cluster, lines)
+    cluster_state = await _require_serving(cluster)
+    lines = (await _request_switchover(cluster, cluster_state, body, drain)).splitlines()
+    sessions = await _fetch_sessions(cluster.agent_client(cluster_state.committed.leader.node), SESSIONS_PATH)
+    return lines + await _describe_blocking_work(cluster, sessions)
 
 
 async def schedule_switchover(

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.cluster_state import ClusterState, Member, NodeChange, NodeOperation
+from holdfast.core.model.errors import RefusalCode, RefusedError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.actions import Action, CompleteNodeChange, DeleteNodeRecords
@@ -22,7 +23,7 @@ from holdfast.ha.zones import ZoneRule
 NOT_A_MEMBER = "not_a_member"
 COMPLETION_RULE = "membership.complete"
 RETRY_MESSAGE = "the primary or the cluster state is changing: try again"
-"""The response to a request that changed nothing and may be repeated. Commands compare it, so it must not change."""
+"""The response to a request that changed nothing and may be repeated. Commands of 0.3.0 compare it."""
 NO_AGENT_MESSAGE = "no agent or witness named {node} responds to the primary"
 MIN_VOTERS = 3
 """Fewest voters of which a majority remains when the primary has failed."""
@@ -30,7 +31,7 @@ _CLONE_CONNECTIONS = 2
 """WAL senders that pg_basebackup uses, and slots that a new node needs while it runs."""
 
 
-class ChangeRefusedError(Exception):
+class ChangeRefusedError(RefusedError):
     """A requested change is invalid or unsafe. The message gives the reason and a hint."""
 
 
@@ -115,7 +116,8 @@ def _require_report(o: Observation, node: str) -> NodeReport:
     if report is None:
         raise ChangeRefusedError(
             f"{NO_AGENT_MESSAGE.format(node=node)}: start it with this cluster's name, DCS "
-            "endpoints and secrets, and check the network path to its api.port"
+            "endpoints and secrets, and check the network path to its api.port",
+            RefusalCode.NO_AGENT,
         )
     if report.alarm is not None:
         raise ChangeRefusedError(f"{node} has an alarm: {report.alarm}")

@@ -6,7 +6,7 @@ from dataclasses import replace
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
 from holdfast.core.model.drain import DrainOptions
-from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.errors import HoldfastError, RefusalCode, RefusedError
 from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import RegionOperation, RegionRequest
@@ -83,7 +83,7 @@ def _plan_promotion(o: Observation, state: ClusterState, region: Region, fencing
         raise HoldfastError(f"the request must state how region {region.peer} was fenced")
     candidate, others = select_candidate(o, state)
     if (blocker := find_promotion_blocker(o, state)) is not None or candidate is None:
-        raise HoldfastError(f"could not promote the region: {blocker}")
+        raise RefusedError(f"could not promote the region: {blocker}", RefusalCode.TRY_AGAIN)
     position = candidate.position
     message = f"{candidate.member.node} becomes the primary, with WAL to {position.lsn} on timeline {position.timeline}"
     return build_promotion(o, state, candidate, others, fencing), message

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import BusyError, ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import CONF_FILE, ConfigWriter, RuntimeConfig, quote_setting, read_settings
 from holdfast.postgres.config_files import ConfigReader
 from holdfast.postgres.connection_check import find_connection_failure
@@ -55,6 +55,10 @@ _LOGIN_SETTINGS: Final = {
 _SLOTS_QUERY: Final = "SELECT count(*), count(*) FILTER (WHERE slot_type = 'logical') FROM pg_replication_slots"
 
 
+class TrialTimeoutError(HostEnvironmentError, BusyError):
+    """The trial start has not ended in time."""
+
+
 async def check_configuration(instance: Instance, writer: ConfigWriter, installation: Installation) -> None:
     """Verify that ``installation`` would start with the files of ``writer``, and that Holdfast could connect to it.
 
@@ -78,7 +82,7 @@ async def check_configuration(instance: Instance, writer: ConfigWriter, installa
         finally:
             await run_in_thread(_remove_directories, instance)
     except TimeoutError as error:
-        raise HostEnvironmentError("could not check the configuration: the trial start timed out") from error
+        raise TrialTimeoutError("could not check the configuration: the trial start timed out") from error
     except OSError as error:
         raise HostEnvironmentError(f"could not check the configuration: {error}") from error
 

@@ -20,7 +20,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq.abc import PGresult
 from psycopg.sql import Composable
 
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.errors import BusyError, PostgresError
 from holdfast.core.model.quoting import shorten
 from holdfast.core.model.session_options import (
     ALLOW_DDL,
@@ -69,7 +69,7 @@ _SERVER_ERROR_CLASSES = ("08", "53", "57", "58", "XX")
 """SQLSTATE classes: connection, resources, operator intervention, system error, internal error."""
 
 
-class NotAcceptingError(PostgresError):
+class NotAcceptingError(PostgresError, BusyError):
     """The server is not accepting connections. `starting` is true if it is starting up."""
 
     def __init__(self, message: str, *, starting: bool) -> None:
@@ -79,6 +79,10 @@ class NotAcceptingError(PostgresError):
 
 class NoResponseError(PostgresError):
     """A timeout or a broken connection."""
+
+
+class ResponseTimeoutError(NoResponseError, BusyError):
+    """No response within the deadline."""
 
 
 class AgentAuthenticationError(NoResponseError):
@@ -322,7 +326,7 @@ class SuperuserSession:
             async with Wait(None if deadline_ms is None else deadline_ms / 1000, self.list_pids):
                 return await self._fetch(query, parameters, as_superuser)
         except TimeoutError:
-            raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms") from None
+            raise ResponseTimeoutError(f"PostgreSQL did not answer within {deadline_ms} ms") from None
 
     async def read_major(self) -> int:
         """Return the server's major version, which needs no statement while connected. Raises like `fetch`."""

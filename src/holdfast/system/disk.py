@@ -14,7 +14,7 @@ from typing import ClassVar
 
 import psutil
 
-from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.errors import BusyError, HoldfastError, PostgresError
 from holdfast.core.model.node_health import DiskSpace, ResourcePressure
 from holdfast.system.procfs import read_kernel_file
 from holdfast.system.waiting import Wait
@@ -27,7 +27,7 @@ _RESOURCES = ("cpu", "io", "memory")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-class DiskTimeoutError(PostgresError):
+class DiskTimeoutError(PostgresError, BusyError):
     """A file system call that timed out and may still complete."""
 
 

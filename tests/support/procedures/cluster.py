@@ -77,10 +77,11 @@ type Route = Callable[[ModelNode, Body], object]
 class Reply:
     message: str = ""
     status: int = 200
+    code: str = ""
 
 
-def refuse(message: str, status: int = 409) -> Route:
-    return lambda node, body: Reply(message, status)
+def refuse(message: str, status: int = 409, code: str = "") -> Route:
+    return lambda node, body: Reply(message, status, code)
 
 
 def both(first: Callable[..., object], second: Callable[..., object]) -> Callable[..., object]:
@@ -456,7 +457,8 @@ def _encode(result: object) -> tuple[int, bytes]:
     if isinstance(result, tuple):
         return result
     if isinstance(result, Reply):
-        return result.status, json.dumps({"ok": result.status == 200, "message": result.message}).encode()
+        body = {"ok": result.status == 200, "message": result.message, "code": result.code}
+        return result.status, json.dumps(body).encode()
     return 200, result.to_json() if isinstance(result, JsonRecord) else json.dumps(result).encode()
 
 

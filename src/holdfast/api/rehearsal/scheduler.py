@@ -13,7 +13,7 @@ import aiohttp
 import structlog
 
 from holdfast.core.config.timeouts import RehearsalTimeouts
-from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.errors import BusyError, ConfigurationError, HoldfastError
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.system import pacing, schedule
 from holdfast.system.security.file_cache import read_version
@@ -24,11 +24,9 @@ log = structlog.get_logger(__name__)
 
 _MAX_ERROR_LENGTH: Final = 600
 _BUSY: Final = re.compile(
-    r"too many (clients|connections|requests)|connection slots are reserved|exceeds \"?max_wal_senders"
-    r"|the database system is|PostgreSQL did not answer within|PostgreSQL is not accepting|trial start timed out"
-    r"|file system has not answered"
+    r"too many (clients|connections)|connection slots are reserved|exceeds \"?max_wal_senders|the database system is"
 )
-"""Errors of a server that is full, slow, starting or stopping. libpq gives no SQLSTATE for a failed login."""
+"""PostgreSQL's errors if it is full, starting or stopping. libpq gives no SQLSTATE for a failed login."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +150,7 @@ async def _rehearse(progress: _Progress, is_sparse: bool) -> None:
             error = TimeoutError(f"no response within {RehearsalTimeouts.response_timeout_ms} ms")
             _record_error(progress, error, started_s)
         return
-    if error is not None and not _BUSY.search(_describe_error(error)):
+    if error is not None and not isinstance(error, BusyError) and not _BUSY.search(_describe_error(error)):
         _record_error(progress, error, _now_s())
         return
     if progress.failure is not None:

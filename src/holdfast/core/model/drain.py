@@ -110,6 +110,8 @@ class AffectedSessions(JsonRecord):
     lines: tuple[str, ...]
     slow_work: tuple[ClientBackend, ...] = ()
     """With the parameter ``work``, this takes the place of ``lines``."""
+    blocked_standbys: tuple[str, ...] = ()
+    """The standbys whose transactions block their WAL replay. A switchover waits for those."""
 
 
 def describe_conflict(standby: str) -> str:

@@ -1,8 +1,30 @@
 """The exceptions for expected failures, which a command reports without a traceback."""
 
+from enum import StrEnum
+
 
 class HoldfastError(Exception):
     """Base of all expected errors. The message tells the operator what to do."""
+
+
+class RefusalCode(StrEnum):
+    """The ``code`` of an agent's refusal, for the cases in which a command does more than report it."""
+
+    TRY_AGAIN = "try_again"
+    NO_AGENT = "no_agent"
+    CANNOT_COPY = "cannot_copy"
+
+
+class RefusedError(HoldfastError):
+    """A refusal of an operator request. ``code`` is a `RefusalCode`, or empty."""
+
+    def __init__(self, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class BusyError(HoldfastError):
+    """A failure because a server or a disk is slow, starting or stopping. It is no evidence of a lasting fault."""
 
 
 class ConfigurationError(HoldfastError):

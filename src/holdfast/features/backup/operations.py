@@ -34,7 +34,6 @@ from holdfast.features.backup.timeouts import BACKUP_LISTING_TIMEOUT_MS
 from holdfast.features.backup.types import (
     JOB_PATH,
     LISTING_PATH,
-    UNLOGGED_ON_STANDBY,
     BackupKind,
     BackupRecord,
     BackupRequest,
@@ -160,7 +159,8 @@ async def create_backup(
         try:
             return await run_job(cluster, standby, JobKind.DUMP.qualify(repo), request, BackupRecord, progress)
         except BackupError as error:
-            if not any(cause in str(error) for cause in ("conflict with recovery", UNLOGGED_ON_STANDBY)):
+            # Only pg_dump's text names the conflict. An unlogged table may have been created since the check.
+            if "conflict with recovery" not in str(error) and not await _has_unlogged_rows(cluster, databases):
                 raise
             progress(f"{standby} could not complete the dump; repeating it on the primary", None)
     return await run_job(
@@ -168,13 +168,18 @@ async def create_backup(
     )
 
 
-async def _has_all_rows(cluster: ClusterClient, standby: str, databases: Sequence[str], progress: JobProgress) -> bool:
-    """Return whether a dump on a standby would have every row that the primary has now. Waits briefly for replay."""
+async def _has_unlogged_rows(cluster: ClusterClient, databases: Sequence[str]) -> bool:
     primary = cluster.agent_client(await _find_primary(cluster))
     prefixes = tuple(f"{format_name(name)}." for name in databases) or ("",)
-    if any(name.startswith(prefixes) for name in await fetch_unlogged_relations(primary)):
+    return any(name.startswith(prefixes) for name in await fetch_unlogged_relations(primary))
+
+
+async def _has_all_rows(cluster: ClusterClient, standby: str, databases: Sequence[str], progress: JobProgress) -> bool:
+    """Return whether a dump on a standby would have every row that the primary has now. Waits briefly for replay."""
+    if await _has_unlogged_rows(cluster, databases):
         progress("using the primary, because standbys lack the rows of unlogged tables", None)
         return False
+    primary = cluster.agent_client(await _find_primary(cluster))
     with suppress(TimeoutError, AgentUnavailableError):
         async with Wait.fixed(DUMP_CATCH_UP_TIMEOUT_S) as wait:
             position = await primary.get("/replication", QuorumProgress.model_validate_json, JOB_REQUEST_TIMEOUT_MS)

@@ -21,7 +21,7 @@ from holdfast.core.config.timeouts import REGION_ARCHIVE_TIMEOUT_MS
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
-from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, RefusalCode
 from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH, RegionOperation, RegionReport, RegionRequest, build_standby_state
@@ -38,7 +38,6 @@ from holdfast.system.commands import run_command
 from holdfast.system.waiting import Wait
 
 _TIMEOUTS = RegionCommandTimeouts()
-_TRANSIENT_REFUSALS = ("changed during the request", "too few nodes", "no promotable node", "the relay of region")
 """Parts of the refusals that a concurrent change or an outdated report of another agent can cause.
 
 An agent's reply has no code, so these words are part of the API and must not change.
@@ -445,8 +444,7 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
         while True:
             reply = await agent.submit(REGION_PATH, json.loads(request.to_json()), timeout_ms)
             wait = wait or Wait(_TIMEOUTS.refusal_timeout_ms / 1000)
-            is_transient = not reply.ok and any(part in reply.message for part in _TRANSIENT_REFUSALS)
-            if not is_transient or not await wait.pause():
+            if reply.code != RefusalCode.TRY_AGAIN or not await wait.pause():
                 break
     except AgentUnavailableError as error:
         raise HoldfastError(f"{name} of {view.name} did not answer the request ({error}); {_STATUS_HINT}") from error
@@ -473,26 +471,34 @@ async def _wait_for(
     progress: Progress,
     timeout_ms: int = _TIMEOUTS.progress_timeout_ms,
 ) -> None:
+    is_working = False
+
     async def describe() -> list[str]:
-        if (view := await _observe(cluster, urls)) is None:
+        nonlocal is_working
+        view = await _observe(cluster, urls)
+        is_working = view is not None and any(report.progress for report in view.reports.values())
+        if view is None:
             return ["waiting for the agents"]
         nodes = () if is_done(view) else view.state.data_nodes
         return [f"{name} of {view.name}: {view.describe_node(name)}" for name in nodes]
 
-    await _wait(describe, progress, timeout_ms)
+    await _wait(describe, progress, timeout_ms, lambda: is_working)
 
 
 async def _wait(
-    describe: Callable[[], Awaitable[list[str]]], progress: Progress, timeout_ms: int = _TIMEOUTS.progress_timeout_ms
+    describe: Callable[[], Awaitable[list[str]]],
+    progress: Progress,
+    timeout_ms: int = _TIMEOUTS.progress_timeout_ms,
+    is_working: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Report each new line until there are none. Fail after ``timeout_ms`` without a new line or a running copy."""
+    """Report each new line until there are none. Fail after ``timeout_ms`` without a new line or ``is_working``."""
     seen = set[str]()
     wait = Wait(timeout_ms / 1000, poll_s=_TIMEOUTS.poll_interval_ms / 1000)
     while lines := await describe():
         for line in lines:
             if line not in seen:
                 progress(line)
-            if line not in seen or line.endswith("%"):
+            if line not in seen or is_working():
                 wait.restart()
         seen.update(lines)
         if not await wait.pause():

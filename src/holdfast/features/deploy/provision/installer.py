@@ -698,11 +698,9 @@ class Installer:
         for service in self.pending_restart:
             if service in ("agent", "witness"):
                 config = str(self._locate("config/holdfast.toml"))
-                try:
-                    run_program("holdfast", "node", "restart", name, "--agent", "--config", config, user="postgres")
-                except InstallError as error:
-                    if f"there is no node {name};" not in str(error):
-                        raise
+                options = ("--agent", "--if-member", "--json", "--config", config)
+                result = json.loads(run_program("holdfast", "node", "restart", name, *options, user="postgres"))
+                if not result["steps"]:
                     self.warnings.append(f"holdfast-{service} is not restarted until {name} is a member")
                     continue
             else:

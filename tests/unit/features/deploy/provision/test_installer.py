@@ -519,7 +519,7 @@ def test_adopted_host_starts_only_etcd_and_an_agent_restarts_only_as_a_member(ma
     machine.outputs["holdfast node restart"] = InstallError("no primary")
     with pytest.raises(InstallError, match="no primary"):
         machine.install(restart=True)
-    machine.outputs["holdfast node restart"] = InstallError("there is no node n1; name one")
+    machine.outputs["holdfast node restart"] = '{"steps": []}'
     run = machine.install(restart=True)
     assert (run.pending_restart, len(run.warnings)) == (["agent"], 1)
 
