@@ -15,6 +15,7 @@ from unittest import mock
 from holdfast.agent.region import RegionMonitor
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.errors import RefusedError
 from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.region import REGION_SLOT_NODE, RegionReport, build_standby_state
 from holdfast.core.model.server_view import ServerStatus, Upstream
@@ -157,7 +158,15 @@ class SimulatedRegion(World):
         host = self.hosts[node or self.random.choice(sorted(self.hosts))]
         if host.agent is None or host.process is None:
             return False
-        task = self.loop.spawn(host.process, host.agent.control.change_region(body))
+        control = host.agent.control
+
+        async def send() -> tuple[bool, str]:
+            try:
+                return await control.change_region(body)
+            except RefusedError as error:
+                return False, str(error)
+
+        task = self.loop.spawn(host.process, send())
         await asyncio.wait({task}, timeout=3)
         self.env.add_trace("admin", f"{host.name}: {body}", {"result": str(task.result()) if task.done() else None})
         return task.done() and task.result()[0]

@@ -381,6 +381,7 @@ async def test_failure_of_the_server_is_status_503() -> None:
     assert await backend.request("GET", "/replication") == 503
     assert await Backend().request("GET", "/replication") == 421
     backend.describe_sessions = returning(lambda changes_primary: backend.calls.append(changes_primary) or [])
+    backend.list_blocked_standbys = list
     for query in ({}, {"switchover": ""}):
         assert await backend.request("GET", "/sessions", **query) == 200
     assert backend.calls == [False, True]

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
@@ -22,7 +22,7 @@ from holdfast.core.config.timeouts import MAX_LEASE_MS
 from holdfast.core.model.cluster_state import ClusterState, Member
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.drain import UNCONDITIONAL_DRAIN, ClientBackend
-from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.errors import HoldfastError, PostgresError, RefusalCode, RefusedError
 from holdfast.core.model.inventory import UnloggedCheck
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.model.rehearsal import RehearsalFailure
@@ -38,9 +38,9 @@ from holdfast.system.clock import monotonic_ms
 from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from tests.support.agent.context import FakeAgent, fake, now_s, returning
 from tests.support.cli.cluster import START_MS, SimulatedCluster, sim
-from tests.support.ha.builders import N1, N2, PAUSED, STOPPED, TIMEOUTS, make_state, observation, peer, report
+from tests.support.ha.builders import N1, N2, N3, PAUSED, STOPPED, TIMEOUTS, make_state, observation, peer, report
 from tests.support.simulated_time import in_simulated_time
-from tests.unit.ha.test_region import DR, FINAL, leader, stopped
+from tests.unit.ha.test_region import DR, FINAL, leader, relay, remote_report, stopped, view
 from tests.unit.ha.test_switchover import leading
 
 __all__ = ["sim"]
@@ -530,12 +530,22 @@ async def test_change_of_roles_during_the_checkpoint_ends_the_switchover(
     assert list(control._event_log.recent) == []
 
 
+async def is_accepted(request: Awaitable[tuple[bool, str]]) -> bool:
+    """Return the outcome of a request, whose refusal may only have the code for a repetition."""
+    try:
+        return (await request)[0]
+    except RefusedError as error:
+        if error.code != RefusalCode.TRY_AGAIN:
+            raise
+        return False
+
+
 @pytest.mark.parametrize(
     "send",
     [
         lambda control: control.switchover("n2"),
         lambda control: control.change_region({"operation": "remove"}),
-        lambda control: control.change_node({"operation": "reinit", "node": "n3"}),
+        lambda control: control.change_node({"operation": "reinit", "node": "n2"}),
         lambda control: control.change_node({"operation": "remove", "node": "n9", "if_exists": True}),
         lambda control: control.change_node({"operation": "add", "node": "n3"}),
     ],
@@ -545,11 +555,11 @@ async def test_change_of_roles_during_the_checkpoint_ends_the_switchover(
 async def test_request_is_refused_unless_the_dcs_confirms_the_cached_state(
     send: Callable[[Any], Any], fault: str
 ) -> None:
-    o = replace(leading(), cluster_state=leader().cluster_state)
+    o = replace(leading(), cluster_state=leader().cluster_state, peers={"n2": peer(N2), "n3": peer(N3)})
     control = await create_control(o)
     await control._dcs.put(KEYS.cluster_state, control.cluster_state.to_json())
     control._dcs.set_fault(DcsFault.REFUSED if fault == "unavailable" else DcsFault.NONE)
-    assert not (await send(control))[0]
+    assert not await is_accepted(send(control))
     assert (list(control._event_log.recent), control.cluster_state) == ([], o.cluster_state)
 
 
@@ -565,7 +575,7 @@ async def test_request_is_refused_unless_the_dcs_confirms_the_cached_state(
 async def test_only_a_node_with_a_valid_cluster_state_changes_regions_or_members(o: Observation) -> None:
     control = await create_control(o)
     assert not (await control.change_region({"operation": "remove"}))[0]
-    assert not (await control.change_node({"operation": "reinit", "node": "n3"}))[0]
+    assert not await is_accepted(control.change_node({"operation": "reinit", "node": "n3"}))
 
 
 @pytest.mark.parametrize("state", [None, DR])
@@ -625,14 +635,37 @@ async def test_target_with_all_logical_slots_is_preferred_but_never_substituted(
     assert control.cluster_state.switchover_target == target
 
 
+UNPROMOTABLE = relay().policy.with_changes({"nodes": {name: {"promotable": False} for name in DR.data_nodes}})
+
+
 @pytest.mark.parametrize("error", [None, PostgresError("no space")])
 @in_simulated_time
 async def test_standby_answers_the_dry_run_of_its_own_reinitialization_only(error: HoldfastError | None) -> None:
     control = await create_control(observation())
     control.check_clone = returning(lambda: error)
     body = {"operation": "reinit", "node": "n2", "dry_run": True}
-    results = [await control.change_node(body | change) for change in ({}, {"node": "n3"}, {"dry_run": False})]
-    assert [ok for ok, _ in results] == [error is None, False, False]
+    assert not await is_accepted(control.change_node(body | {"node": "n3"}))
+    assert not await is_accepted(control.change_node(body | {"dry_run": False}))
+    if error is None:
+        assert await is_accepted(control.change_node(body))
+    else:
+        with pytest.raises(RefusedError, match="no space", check=lambda error: error.code == RefusalCode.CANNOT_COPY):
+            await control.change_node(body)
+
+
+@pytest.mark.parametrize(
+    ("o", "body"),
+    [
+        (leader(remote=None), {"operation": "switchover"}),
+        (leader(remote=view(remote_report(DR, streaming=False))), {"operation": "switchover"}),
+        (relay(policy=UNPROMOTABLE), {"operation": "promote", "fencing": "by hand"}),
+    ],
+)
+@in_simulated_time
+async def test_refusal_for_a_silent_or_unready_node_may_be_repeated(o: Observation, body: dict[str, Any]) -> None:
+    control = await create_control(o)
+    with pytest.raises(RefusedError, check=lambda error: error.code == RefusalCode.TRY_AGAIN):
+        await control.change_region(body)
 
 
 @pytest.mark.parametrize(("conflicts", "is_changed"), [(9, True), (10, False)])
@@ -704,7 +737,7 @@ async def test_dry_run_and_refusal_change_no_region() -> None:
     assert (await control.change_region({"operation": "remove", "dry_run": True}))[0]
     assert control.cluster_state == leader().cluster_state
     control = await create_control(leading())
-    assert not (await control.change_region({"operation": "switchover"}))[0]
+    assert not await is_accepted(control.change_region({"operation": "switchover"}))
     assert control.cluster_state == leading().cluster_state
 
 

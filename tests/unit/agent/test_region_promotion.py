@@ -6,9 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl
+from holdfast.agent.operator_requests import ClusterControl
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.core.model.errors import RefusalCode, RefusedError
 from holdfast.features.backup.fallback import ArchiveFallback
 from holdfast.ha.observation import Observation
 from holdfast_lab.memory_dcs import MemoryDcs
@@ -48,7 +49,8 @@ async def test_promotion_of_a_relay_without_a_repository_needs_skip_archive(dry_
 
 async def test_promotion_is_refused_if_the_region_changes_during_the_wait() -> None:
     control = create_control([relay(), relay(), relay(cluster_state=with_region(DR, term=3))], OUTDATED, CURRENT)
-    assert await control.change_region(PROMOTE) == (False, CONCURRENT_CHANGE_MESSAGE)
+    with pytest.raises(RefusedError, check=lambda error: error.code == RefusalCode.TRY_AGAIN):
+        await control.change_region(PROMOTE)
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,9 @@ from holdfast.core.config.timeouts import RehearsalTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.rehearsal import RehearsalKind
 from holdfast.postgres.config import read_secret
+from holdfast.postgres.config_check import TrialTimeoutError
+from holdfast.postgres.session import NotAcceptingError, ResponseTimeoutError
+from holdfast.system.disk import DiskTimeoutError
 from tests.support.simulated_time import in_simulated_time, running
 
 
@@ -85,6 +88,20 @@ async def test_change_of_the_target_clears_its_failure_at_once() -> None:
 @in_simulated_time
 async def test_full_or_stopping_server_is_no_failure(error: str) -> None:
     target = Target(error)
+    async with running(target.scheduler.run()):
+        assert await target.list_errors_after(60) == []
+
+
+@pytest.mark.parametrize(
+    "error", [NotAcceptingError("", starting=True), ResponseTimeoutError(), TrialTimeoutError(), DiskTimeoutError()]
+)
+@in_simulated_time
+async def test_slow_server_or_disk_is_no_failure(error: Exception) -> None:
+    async def attempt(is_thorough: bool) -> None:
+        raise error
+
+    target = Target()
+    target.plan[0] = replace(target.plan[0], attempt=attempt)
     async with running(target.scheduler.run()):
         assert await target.list_errors_after(60) == []
 

@@ -9,6 +9,7 @@ import pytest
 
 from holdfast.cluster.membership import NotAMemberError, change_node, plan_node_change
 from holdfast.core.model.cluster_state import NO_QUORUM, NodeChange, NodeOperation, Quorum
+from holdfast.core.model.errors import RefusalCode
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.server_view import ServerStatus
@@ -20,6 +21,8 @@ from tests.support.procedures.interruption import Interruption, at_every_change,
 ADD, REMOVE, REINIT = NodeOperation
 CHANGES = [(ADD, "n4"), (REMOVE, "n3"), (REINIT, "n3")]
 STOPPED = {"status": ServerStatus.STOPPED, "streaming": False}
+NO_SPACE = refuse("no space", code=RefusalCode.CANNOT_COPY)
+TRY_AGAIN = refuse(RETRY_MESSAGE, code=RefusalCode.TRY_AGAIN)
 
 
 class Cluster(ModelCluster):
@@ -35,7 +38,7 @@ class Cluster(ModelCluster):
     def _request(self, agent: ModelNode, body: Body) -> Reply:
         operation, name = NodeOperation(body["operation"]), body["node"]
         if name not in self.nodes:
-            return Reply(NO_AGENT_MESSAGE.format(node=name), 409)
+            return Reply(NO_AGENT_MESSAGE.format(node=name), 409, RefusalCode.NO_AGENT)
         is_done = operation is (ADD if name in self.state.voters else REMOVE)
         assert not is_done or operation is ADD or body["if_exists"]
         if not (body["dry_run"] or is_done or self.state.node_change):
@@ -124,12 +127,24 @@ def lack_extension(cluster: Cluster) -> None:
         (ADD, "n5", lambda c: None, 0, "named n5"),
         (ADD, "n4", lambda c: c.dcs.store(c.keys.node("n4"), None), 0, "named n4"),
         (ADD, "n4", lack_extension, 0, "postgis"),
-        (REINIT, "n3", lambda c: c.nodes["n3"].routes.update({"POST /membership": refuse("no space")}), 0, "no space"),
+        (
+            REINIT,
+            "n3",
+            lambda c: c.nodes["n3"].routes.update({"POST /membership": NO_SPACE}),
+            0,
+            "no space",
+        ),
         (ADD, "n4", lambda c: c.make_standby_region(is_fenced=True), 0, "region rejoin"),
         (ADD, "n4", Cluster.begin_failover, 15, "no primary"),
         (ADD, "n4", Cluster.lose_state, 15, "no primary"),
         (ADD, "n4", lambda c: c.routes.update({"POST /membership": disconnect}), 15, "primary n1"),
-        (ADD, "n4", lambda c: c.routes.update({"POST /membership": refuse(RETRY_MESSAGE)}), 15, RETRY_MESSAGE),
+        (
+            ADD,
+            "n4",
+            lambda c: c.routes.update({"POST /membership": TRY_AGAIN}),
+            15,
+            RETRY_MESSAGE,
+        ),
         (ADD, "n4", lambda c: c.routes.update({"POST /membership": refuse("starting", 503)}), 15, "starting"),
     ],
 )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from holdfast.cluster.switchover import dry_run_switchover, parse_time, schedule_switchover, switch_over
-from holdfast.core.model.drain import AWAITED_PREFIX, DrainOptions, describe_conflict
+from holdfast.core.model.drain import AWAITED_PREFIX, AffectedSessions, ClientBackend, DrainOptions
 from holdfast.core.model.errors import ConfigurationError
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.procedures.cluster import STALL_S, Body, ModelCluster, ModelNode, Reply, both, disconnect, refuse
@@ -123,12 +123,14 @@ async def test_other_outcome_is_reported_even_if_etcd_has_hidden_its_beginning(
 @simulated
 async def test_work_that_blocks_a_standby_is_named_by_its_own_agent() -> None:
     cluster = ModelCluster()
-    conflict = AWAITED_PREFIX + describe_conflict("n3")
-    cluster.nodes["n1"].routes["GET /sessions"] = refuse("a switchover can replay more")
-    cluster.nodes["n1"].sessions = (conflict,)
-    cluster.nodes["n2"].sessions = cluster.nodes["n3"].sessions = (f"{AWAITED_PREFIX}a report", "an idle session")
+    report = ClientBackend(7, "app", "shop", "report", "active", "12:00", 9000)
+    for path in ("GET /sessions", "GET /sessions?switchover"):
+        cluster.nodes["n1"].routes[path] = lambda node, body: AffectedSessions((), blocked_standbys=("n3",))
+    cluster.routes["GET /sessions?work"] = lambda node, body: AffectedSessions((), (report,))
+    expected = f"n3: {AWAITED_PREFIX}{report.describe()}"
+    assert (await dry_run_switchover(cluster.client, None))[-1] == expected
     await switch_over(cluster.client, None, progress=cluster.show)
-    assert cluster.lines == [f"n1: {conflict}", f"n3: {AWAITED_PREFIX}a report", f"terminating {conflict}"]
+    assert cluster.lines == [expected]
 
 
 @simulated

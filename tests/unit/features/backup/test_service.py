@@ -311,7 +311,7 @@ async def test_dump_is_taken_on_a_standby_that_has_all_rows(
     error: str | None,
     node: str | None,
 ) -> None:
-    work.unlogged.return_value = unlogged
+    work.unlogged.side_effect = [unlogged, ["shop.public.new"] if error == UNLOGGED_ON_STANDBY else unlogged]
     work.errors = {"n2": BackupError(error)} if error else {}
     async with run_cluster(simulation) as cluster:
         cluster.change_view(is_enabled=False)

@@ -9,11 +9,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.core.model.cluster_state import Region
-from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.errors import HoldfastError, RefusalCode
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
 from holdfast.core.model.host_facts import HOST_FACTS_PATH, HostFacts, PostgresFacts
@@ -24,14 +23,11 @@ from holdfast.features.cdc.types import SLOTS_PATH, SlotsReport, SlotStatus
 from holdfast.features.region import operations
 from holdfast.features.region.timeouts import RegionCommandTimeouts
 from holdfast.features.region.types import CHECK_PATH, NodeCheck, RegionResult
-from holdfast.ha.region import find_promotion_blocker
-from holdfast.ha.region_requests import select_switchover_node
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.system.file_status import path_exists
 from holdfast_lab.memory_dcs import DcsFault
 from tests.support.procedures.cluster import Body, ModelCluster, ModelNode, Reply, both, disconnect, refuse
 from tests.support.procedures.interruption import Fault, Interruption, at_every_change, lasting, refused, simulated
-from tests.unit.ha.test_region import DR, leader, relay, remote_report, view
 
 WORK_S = 0.15
 FEED = SlotStatus("feed", "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
@@ -323,9 +319,7 @@ def after_request(action: Change) -> Change:
         (lambda h, s: h.routes.update({f"POST {REGION_PATH}": refuse("dr lags")}), None, 0, "dr lags"),
         (lambda h, s: h.routes.update({f"POST {REGION_PATH}": disconnect}), None, 0, "n1 of main"),
         (
-            lambda h, s: h.routes.update(
-                {f"POST {REGION_PATH}": refuse(str(find_promotion_blocker(relay(peers={}), DR)))}
-            ),
+            lambda h, s: h.routes.update({f"POST {REGION_PATH}": refuse("too few nodes", code=RefusalCode.TRY_AGAIN)}),
             None,
             5,
             "too few nodes",
@@ -345,23 +339,12 @@ async def test_switchover_that_does_not_happen_is_an_error(
         await home.run(operations.switch_regions, target=target)
 
 
-UNPROMOTABLE = relay().policy.with_changes({"nodes": {name: {"promotable": False} for name in DR.data_nodes}})
-
-
-@pytest.mark.parametrize(
-    "refusal",
-    [
-        CONCURRENT_CHANGE_MESSAGE,
-        find_promotion_blocker(relay(policy=UNPROMOTABLE), DR),
-        select_switchover_node(leader(remote=None), None)[1],
-        select_switchover_node(leader(remote=view(remote_report(DR, streaming=False))), None)[1],
-    ],
-)
+@pytest.mark.parametrize(("code", "duration_s"), [(RefusalCode.TRY_AGAIN, 5), ("", 0)])
 @simulated
-async def test_request_is_repeated_after_each_transient_refusal_of_an_agent(refusal: str) -> None:
+async def test_request_is_repeated_only_after_a_transient_refusal(code: str, duration_s: int) -> None:
     home, _ = create_regions()
-    home.routes[f"POST {REGION_PATH}"] = refuse(refusal)
-    with lasting(5, 0.6), refused(refusal):
+    home.routes[f"POST {REGION_PATH}"] = refuse("a reason", code=code)
+    with lasting(duration_s, 0.6), refused("a reason"):
         await home.run(operations.switch_regions, target=None)
 
 

@@ -74,6 +74,8 @@ class Machine:
                 assert user == "postgres"
                 self.running["holdfast-agent"] = read_tree(self.config)
                 self.restarts.append("agent")
+                self.count_step()
+                return json.dumps({"steps": [{"node": "n1"}]})
         self.count_step()
         return ""
 
