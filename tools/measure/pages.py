@@ -129,6 +129,12 @@ def format_figures(items: Sequence[str], runs: Sequence[Run]) -> str:
     return _describe_conditions([run for run in runs if not run.busy]) + _format_table(header, rows)
 
 
+def _describe_failure(run: Run) -> tuple[str, ...]:
+    problem = run.problem.replace("`", "")
+    load = "busy" if run.busy else "idle"
+    return f"`{run.item}`", run.date, run.commit, str(run.seed or "–"), load, f"`{problem}`"
+
+
 def format_runs(items: Sequence[str], runs: Sequence[Run]) -> str:
     """Return the last outcome of each item, every failed run, and the items without a run."""
     outcomes = []
@@ -137,17 +143,13 @@ def format_runs(items: Sequence[str], runs: Sequence[Run]) -> str:
             passed = [run.commit for run in own if run.passed]
             last = "passed" if own[-1].passed else "**failed**"
             outcomes.append((f"`{item}`", f"{len(passed)} of {len(own)}", last, passed[-1] if passed else "–"))
-    failures = [
-        (f"`{run.item}`", run.date, run.commit, str(run.seed or "–"), f"`{run.problem.replace('`', '')}`")
-        for run in runs
-        if not run.passed
-    ]
+    failures = [_describe_failure(run) for run in runs if not run.passed]
     absent = [f"`{item}`" for item in items if not select_runs(runs, item)]
     text = ""
     if outcomes:
         text += _format_table(("Drill or benchmark", "Passed", "Last run", "Last passed at commit"), outcomes)
     if failures:
-        text += _format_table(("Failed run", "Date", "Commit", "Seed", "First problem"), failures)
+        text += _format_table(("Failed run", "Date", "Commit", "Seed", "Machine", "First problem"), failures)
     if absent:
         text += _format_paragraph(f"These have no recorded run: {', '.join(absent)}.")
     return text
