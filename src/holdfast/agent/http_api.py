@@ -346,7 +346,7 @@ class AgentApi:
                 return web.json_response({"ok": False, "message": str(error), "code": error.code}, status=409)
             finally:
                 CURRENT_REQUESTER.reset(context_token)
-            return web.json_response({"ok": ok, "message": message}, status=200 if ok else 409)
+            return web.json_response({"ok": ok, "message": message, "code": ""}, status=200 if ok else 409)
 
         return handler
 

@@ -235,6 +235,8 @@ class ClusterControl:
                 if attempt == _HOLD_ATTEMPTS:
                     raise HoldfastError(_describe_unlogged_refusal(unlogged.with_contents))
                 await schedule.delay(attempt * _UNLOGGED_SAMPLE_INTERVAL_S)
+        except RefusedError:  # of ``select_target``
+            raise
         except DrainError as error:
             return False, str(error)
         except HoldfastError as error:  # a check also fails if a concurrent switchover stops the server
@@ -579,10 +581,14 @@ class ClusterControl:
         return o
 
     async def _switch_regions(self, o: Observation, request: RegionRequest) -> tuple[bool, str]:
-        select = region_requests.select_switchover_node
-        node, message = select(o, None)
-        if node is None or o.region is None:  # the reports of the other region can be a second old
-            raise RefusedError(message, RefusalCode.TRY_AGAIN)
+        def select(latest: Observation, requested: str | None) -> tuple[str, str]:
+            node, message = region_requests.select_switchover_node(latest, requested)
+            if node is None:  # the reports of the other region can be a second old
+                raise RefusedError(message, RefusalCode.TRY_AGAIN)
+            return node, message
+
+        _, message = select(o, None)
+        assert o.region is not None
         try:
             slots = await self._list_slots()
         except HoldfastError as error:
@@ -594,14 +600,9 @@ class ClusterControl:
         if request.dry_run:
             steps = region_requests.describe_switchover_steps(o, o.region.peer, request.drain)
             return True, "\n".join((message, *steps, *await self.describe_sessions()))
-        is_accepted, message = await self.switchover(
+        return await self.switchover(
             None, select, force=request.force, region=o.region, accepted_slots=slots, drain=request.drain
         )
-        if not is_accepted:
-            node, _ = select(self._last_observation() or o, None)
-            if node is None or self.cluster_state != o.cluster_state:
-                raise RefusedError(message, RefusalCode.TRY_AGAIN)
-        return is_accepted, message
 
     async def find_demotion_blocker(self) -> str | None:
         """Return why the stopped primary must not complete its switchover, or None."""

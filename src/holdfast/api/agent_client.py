@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from pydantic import TypeAdapter
 
+from holdfast.api.refusals import read_refusal_code
 from holdfast.core.config.timeouts import COMMAND_REQUEST_TIMEOUT_S, Timeouts
 from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.core.model.cluster_config import NodeConfigStatus
@@ -209,7 +210,9 @@ class AgentClient:
             raise AgentUnavailableError(f"invalid response to {path}: {error}") from error
         if not isinstance(payload, dict):
             return AgentReply(status, False, str(payload))
-        return AgentReply(status, bool(payload.get("ok")), str(payload.get("message")), str(payload.get("code", "")))
+        is_accepted = bool(payload.get("ok"))
+        code = "" if is_accepted else read_refusal_code(payload)
+        return AgentReply(status, is_accepted, str(payload.get("message")), code)
 
     async def get[T](self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
         """Return the body of ``GET path`` as ``parse`` converts it, for a route that has no method of its own."""

@@ -18,7 +18,7 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.features import import_parts
 from holdfast.core.model.cluster_state import NodeRecord
-from holdfast.core.model.errors import ConfigurationError, FileAbsentError, HoldfastError
+from holdfast.core.model.errors import BusyError, ConfigurationError, FileAbsentError, HoldfastError, RefusalCode
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
 from holdfast.dcs.event_log import EventLog
@@ -121,7 +121,8 @@ class NotPrimaryError(HoldfastError):
 def build_error_response(error: HoldfastError) -> web.Response:
     """Return status 400 for an invalid request, 421 if it must be sent to the primary's agent, and otherwise 503."""
     status = {ConfigurationError: 400, NotPrimaryError: 421}.get(type(error), 503)
-    return web.json_response({"ok": False, "message": str(error)}, status=status)
+    code = RefusalCode.BUSY if isinstance(error, BusyError) else ""
+    return web.json_response({"ok": False, "message": str(error), "code": code}, status=status)
 
 
 def build_file_handler(root: Path | None, allowed: str) -> Handler:

@@ -169,7 +169,7 @@ async def test_routes_report_and_check_the_configuration(node: Node) -> None:
         assert not (await send(status, brief=""))[1].get("pending_restart")
         assert [(await send(check, body))[0] for body in (FIRST.to_json(), b"{")] == [200, 400]
         node.rejection = PostgresError("invalid")
-        assert await send(check, FIRST.to_json()) == (503, {"ok": False, "message": "invalid"})
+        assert await send(check, FIRST.to_json()) == (503, {"ok": False, "message": "invalid", "code": ""})
     assert [(await send(route))[0] for route in build_routes(None)] == [400] * len(routes)
 
 

@@ -84,7 +84,10 @@ async def test_change_of_the_target_clears_its_failure_at_once() -> None:
         assert await target.list_errors_after(20) == ["refused"]
 
 
-@pytest.mark.parametrize("error", ["sorry, too many clients already", "the database system is shutting down"])
+@pytest.mark.parametrize(
+    "error",
+    ["sorry, too many clients already", "etcdserver: too many requests", "the database system is shutting down"],
+)
 @in_simulated_time
 async def test_full_or_stopping_server_is_no_failure(error: str) -> None:
     target = Target(error)

@@ -7,11 +7,12 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from holdfast.api.refusals import read_refusal_code
 from holdfast.api.rehearsal.scheduler import Rehearsal
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.cluster_state import NodeRecord
-from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.errors import BusyError, HoldfastError, RefusalCode
 from holdfast.core.model.rehearsal import RehearsalKind
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
@@ -46,7 +47,9 @@ def plan_agent(record: NodeRecord, tls: TlsSettings | None, uses: Sequence[Token
                 async with session.request(use.method, url, headers=use.tokens.headers) as response:
                     text = await response.text(errors="replace")
                 if not response.ok:
-                    raise HoldfastError(f"HTTP status {response.status} with the token in {use.setting}: {text}")
+                    body = await response.json() if response.content_type == "application/json" else {}
+                    kind = BusyError if read_refusal_code(body) == RefusalCode.BUSY else HoldfastError
+                    raise kind(f"HTTP status {response.status} with the token in {use.setting}: {text}")
                 if use.receive is not None:
                     use.receive(record, text)
 

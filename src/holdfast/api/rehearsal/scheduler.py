@@ -24,9 +24,10 @@ log = structlog.get_logger(__name__)
 
 _MAX_ERROR_LENGTH: Final = 600
 _BUSY: Final = re.compile(
-    r"too many (clients|connections)|connection slots are reserved|exceeds \"?max_wal_senders|the database system is"
+    r"too many (clients|connections|requests)|connection slots are reserved|exceeds \"?max_wal_senders"
+    r"|the database system is"
 )
-"""PostgreSQL's errors if it is full, starting or stopping. libpq gives no SQLSTATE for a failed login."""
+"""Errors of a PostgreSQL or etcd that is full, starting or stopping. libpq gives no SQLSTATE for a failed login."""
 
 
 @dataclass(frozen=True, slots=True)

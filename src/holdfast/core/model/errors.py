@@ -11,6 +11,7 @@ class RefusalCode(StrEnum):
     """The ``code`` of an agent's refusal, for the cases in which a command does more than report it."""
 
     TRY_AGAIN = "try_again"
+    BUSY = "busy"
     NO_AGENT = "no_agent"
     CANNOT_COPY = "cannot_copy"
 

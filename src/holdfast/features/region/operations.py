@@ -38,10 +38,6 @@ from holdfast.system.commands import run_command
 from holdfast.system.waiting import Wait
 
 _TIMEOUTS = RegionCommandTimeouts()
-"""Parts of the refusals that a concurrent change or an outdated report of another agent can cause.
-
-An agent's reply has no code, so these words are part of the API and must not change.
-"""
 _STATUS_HINT = "see `holdfast region status`"
 
 
@@ -459,9 +455,10 @@ async def _wait_until_streaming(cluster: ClusterClient, progress: Progress) -> N
     def is_done(view: RegionView) -> bool:
         responded.update(view.reports)
         is_confirmed = view.state.region is not None and not view.state.region.may_rewind
-        return is_confirmed and responded == {name for name, report in view.reports.items() if report.streaming}
+        streaming = {name for name, report in view.reports.items() if report.streaming}
+        return is_confirmed and responded == streaming and view.is_streaming
 
-    await _wait_for(cluster, _list_urls(cluster), lambda view: is_done(view) and view.is_streaming, progress)
+    await _wait_for(cluster, _list_urls(cluster), is_done, progress, may_copy=True)
 
 
 async def _wait_for(
@@ -470,7 +467,10 @@ async def _wait_for(
     is_done: Callable[[RegionView], bool],
     progress: Progress,
     timeout_ms: int = _TIMEOUTS.progress_timeout_ms,
+    *,
+    may_copy: bool = False,
 ) -> None:
+    """Wait for ``is_done``. With ``may_copy``, the timeout does not run while a node copies or rewinds its data."""
     is_working = False
 
     async def describe() -> list[str]:
@@ -482,7 +482,7 @@ async def _wait_for(
         nodes = () if is_done(view) else view.state.data_nodes
         return [f"{name} of {view.name}: {view.describe_node(name)}" for name in nodes]
 
-    await _wait(describe, progress, timeout_ms, lambda: is_working)
+    await _wait(describe, progress, timeout_ms, lambda: may_copy and is_working)
 
 
 async def _wait(

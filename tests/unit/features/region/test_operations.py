@@ -395,6 +395,7 @@ async def test_interrupted_promotion_is_completed(interruption: Interruption) ->
         (lose_primary, {}, False, "last primary of main does not respond"),
         (lose_primary, {"force": True}, True, "forced"),
         (keep_running, {}, True, "has not confirmed"),
+        (both(keep_running, lambda h, s: h.nodes["n2"].report.update(progress="syncing")), {}, True, "not confirmed"),
         (both(stop_primary, lambda h, s: h.ignored.add("fence")), {}, False, "has not confirmed"),
     ],
 )

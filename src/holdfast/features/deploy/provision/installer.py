@@ -111,6 +111,14 @@ def run_program(*command: str, user: str | None = None) -> str:
     return done.stdout
 
 
+def _is_known_non_member(restart_command: tuple[str, ...]) -> bool:
+    """Return False also if the command fails, as that of version 0.3.0 does, which lacks the option."""
+    with suppress(InstallError):
+        output = run_program(*restart_command, "--if-member", "--dry-run", "--json", user="postgres")
+        return not json.loads(output)["steps"]
+    return False
+
+
 def _read_main_pid(service: str) -> int:
     return int(run_program("systemctl", "show", "--property=MainPID", "--value", f"holdfast-{service}"))
 
@@ -698,9 +706,12 @@ class Installer:
         for service in self.pending_restart:
             if service in ("agent", "witness"):
                 config = str(self._locate("config/holdfast.toml"))
-                options = ("--agent", "--if-member", "--json", "--config", config)
-                result = json.loads(run_program("holdfast", "node", "restart", name, *options, user="postgres"))
-                if not result["steps"]:
+                command = ("holdfast", "node", "restart", name, "--agent", "--config", config)
+                try:
+                    run_program(*command, user="postgres")
+                except InstallError:
+                    if not _is_known_non_member(command):
+                        raise
                     self.warnings.append(f"holdfast-{service} is not restarted until {name} is a member")
                     continue
             else:

@@ -74,8 +74,6 @@ class Machine:
                 assert user == "postgres"
                 self.running["holdfast-agent"] = read_tree(self.config)
                 self.restarts.append("agent")
-                self.count_step()
-                return json.dumps({"steps": [{"node": "n1"}]})
         self.count_step()
         return ""
 
@@ -521,7 +519,12 @@ def test_adopted_host_starts_only_etcd_and_an_agent_restarts_only_as_a_member(ma
     machine.outputs["holdfast node restart"] = InstallError("no primary")
     with pytest.raises(InstallError, match="no primary"):
         machine.install(restart=True)
-    machine.outputs["holdfast node restart"] = '{"steps": []}'
+    command = f"holdfast node restart n1 --agent --config {machine.config}/holdfast.toml"
+    check = f"{command} --if-member --dry-run --json"
+    machine.outputs = {check: '{"steps": [{"node": "n1"}]}', **machine.outputs}
+    with pytest.raises(InstallError, match="no primary"):
+        machine.install(restart=True)
+    machine.outputs[check] = '{"steps": []}'
     run = machine.install(restart=True)
     assert (run.pending_restart, len(run.warnings)) == (["agent"], 1)
 
