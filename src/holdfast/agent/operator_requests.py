@@ -235,8 +235,6 @@ class ClusterControl:
                 if attempt == _HOLD_ATTEMPTS:
                     raise HoldfastError(_describe_unlogged_refusal(unlogged.with_contents))
                 await schedule.delay(attempt * _UNLOGGED_SAMPLE_INTERVAL_S)
-        except RefusedError:  # of ``select_target``
-            raise
         except DrainError as error:
             return False, str(error)
         except HoldfastError as error:  # a check also fails if a concurrent switchover stops the server
@@ -581,13 +579,11 @@ class ClusterControl:
         return o
 
     async def _switch_regions(self, o: Observation, request: RegionRequest) -> tuple[bool, str]:
-        def select(latest: Observation, requested: str | None) -> tuple[str, str]:
-            node, message = region_requests.select_switchover_node(latest, requested)
-            if node is None:  # the reports of the other region can be a second old
-                raise RefusedError(message, RefusalCode.TRY_AGAIN)
-            return node, message
-
-        _, message = select(o, None)
+        """Only the first check invites a repetition, because each further drain could end more transactions."""
+        select = region_requests.select_switchover_node
+        node, message = select(o, None)
+        if node is None:  # the reports of the other region can be a second old
+            raise RefusedError(message, RefusalCode.TRY_AGAIN)
         assert o.region is not None
         try:
             slots = await self._list_slots()

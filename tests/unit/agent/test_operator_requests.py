@@ -668,6 +668,18 @@ async def test_refusal_for_a_silent_or_unready_node_may_be_repeated(o: Observati
         await control.change_region(body)
 
 
+@in_simulated_time
+async def test_region_switchover_that_has_begun_does_not_invite_a_second_drain() -> None:
+    def lose_relay() -> None:
+        control._last_observation = lambda: leader(remote=None)
+
+    control = await create_control(leader(), FeatureHooks(list_backends=returning(list)))
+    control._server.checkpoint = returning(lose_relay)
+    is_started, message = await control.change_region({"operation": "switchover"})
+    assert not is_started
+    assert message.startswith("the relay of region")
+
+
 @pytest.mark.parametrize(("conflicts", "is_changed"), [(9, True), (10, False)])
 @in_simulated_time
 async def test_policy_change_is_attempted_ten_times(conflicts: int, is_changed: bool) -> None:

@@ -470,7 +470,11 @@ async def _wait_for(
     *,
     may_copy: bool = False,
 ) -> None:
-    """Wait for ``is_done``. With ``may_copy``, the timeout does not run while a node copies or rewinds its data."""
+    """Wait for ``is_done``.
+
+    With ``may_copy``, the timeout does not run while a node copies or rewinds its data. A step such as the sync can
+    take hours without a new line, and the node's agent stops a program that makes no progress.
+    """
     is_working = False
 
     async def describe() -> list[str]:
