@@ -53,6 +53,7 @@ from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import OWNERSHIP_CHECKS
 from holdfast.postgres.volumes import LOST_AND_FOUND, list_entries, merge_missing, read_tablespace_links
+from holdfast.postgres.wal.control_file import skip_page_header
 from holdfast.postgres.wal.timelines import (
     find_timeline_at,
     format_history_name,
@@ -262,9 +263,14 @@ class Recovery:
         timeline = max(list_timelines(wal_dir), default=1)
         history = read_history(wal_dir, timeline) if timeline > archive.history.timeline else None
         minimum = plan.stop.position + plan.stop.inclusive if isinstance(plan.stop.position, Lsn) else 0
-        if not history or "LOG:  recovery stopping " not in log or history[-1].switch_lsn < minimum:
-            raise BackupError(f"replay on backup {plan.backup.label} ended before the target. Report this bug")
-        lsn = history[-1].switch_lsn
+        lsn = history[-1].switch_lsn if history else Lsn(0)
+        # The timeline begins at the end of the last replayed record, from which a page header can separate the next.
+        reached = lsn if plan.stop.inclusive else skip_page_header(lsn, archive.segment_bytes)
+        if not history or "LOG:  recovery stopping " not in log or reached < minimum:
+            raise BackupError(
+                f"replay on backup {plan.backup.label} ended before the target {plan.stop.position}: "
+                f"{f'the new timeline begins at {lsn}' if history else 'there is no new timeline'}. Report this bug"
+            )
         parent = find_timeline_at(lsn, archive.history.timeline, archive.switches)
         if parent != archive.history.timeline:
             ancestors = re.split(rf"(?:\A|\n){parent}\t", archive.history.text)[0]

@@ -27,6 +27,7 @@ from holdfast.features.incident.capture.worker import CaptureJob, CaptureWorker
 from holdfast.features.incident.manifest import CaptureRequest
 from holdfast.features.incident.settings import CaptureSettings
 from holdfast.postgres.volumes import read_tablespace_links
+from holdfast.postgres.wal.control_file import skip_page_header
 from holdfast.system.files import change_owner, make_directory
 from holdfast_lab.drill.hosts import probes
 from tests.support.backup.plain import list_files
@@ -87,6 +88,18 @@ async def test_each_kind_of_target_restores_exactly_the_committed_history(lab: L
                 await recovery.plan(target)
         with pytest.raises(BackupError, match="committed history has no physical backup"):
             await recovery.plan(RestoreTarget(), discarded.label)
+
+
+async def test_replay_stops_before_the_first_record_of_a_page(lab: Lab) -> None:
+    """The new timeline then begins at the page's header, which precedes the target."""
+    source = await Source.start(lab)
+    await source.back_up()
+    await source.insert(1)
+    await source.archive()
+    first_record = skip_page_header(Lsn(source.archived_lsn), source.segment_bytes)
+    await source.insert(2)
+    await source.archive()
+    assert await source.restore(RestoreTarget(lsn=first_record)) == [1]
 
 
 async def wait_until_after(time_ms: int) -> None:
