@@ -77,7 +77,7 @@ def test_port_without_a_transaction_samples_rarely_unless_another_proxy_throttle
     monkeypatch: pytest.MonkeyPatch, throttled_load: float, due: list[bool]
 ) -> None:
     clock = Mock(return_value=0.0)
-    monkeypatch.setattr(throttle_module, "_now_ms", clock)
+    monkeypatch.setattr(throttle_module, "clock_ms", clock)
     throttle = Throttle(Admission(), list, lambda _: False, Mock())
     assert throttle.needs_sample(PRIMARY)
     throttle.update(ServerActivity(4, {}, (ThrottleReport("other", throttled_load),)))

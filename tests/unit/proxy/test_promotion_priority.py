@@ -21,7 +21,7 @@ def test_higher_weight_has_priority_at_once_after_a_long_outage(
     monkeypatch: pytest.MonkeyPatch, active_class: str, has_backlog: bool, limits: list[int]
 ) -> None:
     clock = Mock(return_value=0.0)
-    monkeypatch.setattr(throttle_module, "_now_ms", clock)
+    monkeypatch.setattr(throttle_module, "clock_ms", clock)
     admission = Admission()
     throttle = Throttle(admission, list, lambda _: False, Mock())
     queues = admission.limiter.queues
@@ -52,7 +52,7 @@ def test_higher_weight_has_priority_at_once_after_a_long_outage(
 def test_ramp_does_not_advance_while_held_clients_log_in(
     monkeypatch: pytest.MonkeyPatch, is_logging_in: bool, step: int
 ) -> None:
-    monkeypatch.setattr("holdfast.proxy.admission.admission._now_ms", lambda: 1500.0)
+    monkeypatch.setattr("holdfast.proxy.admission.admission.clock_ms", lambda: 1500.0)
     admission = Admission()
     admission.is_server_unavailable = lambda: is_logging_in
     admission.ramp = start_ramp(200, start_percent=10, window_ms=60_000, now_ms=0)

@@ -37,6 +37,7 @@ from holdfast.proxy.admission.ramp import (
 from holdfast.proxy.admission.rejection import AdmissionRejection, compute_retry_ms
 from holdfast.proxy.admission.shedding import Shedding
 from holdfast.proxy.admission.sustained_conditions import QueuePressure
+from holdfast.proxy.clock import clock_ms
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
 from holdfast.system import schedule
@@ -182,7 +183,7 @@ class Admission(AdmissionBase):
         """Count a statement of one of `Shedding.classes` as rejected, and return its error."""
         self.shedding.rejected += 1
         self.limiter.queues[traffic_class].rejected += 1
-        remaining_ms = max(0.0, self.shedding.ends_ms - _now_ms())
+        remaining_ms = max(0.0, self.shedding.ends_ms - clock_ms())
         retry_ms = compute_retry_ms(remaining_ms, random.random())  # bounded, because the operator may end it sooner
         return m.error(
             SQLSTATE_QUEUE_FULL,
@@ -193,7 +194,7 @@ class Admission(AdmissionBase):
 
     def try_admit(self, permit: Permit, *, force: bool = False) -> bool:
         """Admit a statement if the limits allow it or ``force`` is set. Otherwise, call `enqueue` before awaiting."""
-        return self.limiter.try_admit(permit, _now_ms(), force=force)
+        return self.limiter.try_admit(permit, clock_ms(), force=force)
 
     def release_unused(self, permit: Permit) -> None:
         """Release a permit without recording a completed statement."""
@@ -217,7 +218,7 @@ class Admission(AdmissionBase):
 
         A caller that stops waiting for the future must call `withdraw`.
         """
-        if (refusal := self.limiter.enqueue(permit, _now_ms(), random.random())) is not None:
+        if (refusal := self.limiter.enqueue(permit, clock_ms(), random.random())) is not None:
             return build_rejection_error(refusal)
         future: AdmissionFuture = asyncio.get_running_loop().create_future()
         self._waiters[permit] = future
@@ -237,7 +238,7 @@ class Admission(AdmissionBase):
     def _admit_waiters(self) -> None:
         if not self._waiters:
             return
-        for permit in self.limiter.admit_waiting(_now_ms()):
+        for permit in self.limiter.admit_waiting(clock_ms()):
             _resolve_waiter(self._waiters.pop(permit), None)
         self._schedule_quota_timer()
 
@@ -246,7 +247,7 @@ class Admission(AdmissionBase):
         if self._quota_timer is not None:
             self._quota_timer.cancel()
             self._quota_timer = None
-        delay_ms = self.limiter.get_next_admission_delay_ms(_now_ms()) if self._waiters else None
+        delay_ms = self.limiter.get_next_admission_delay_ms(clock_ms()) if self._waiters else None
         if delay_ms is not None:
             self._quota_timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._admit_waiters)
 
@@ -263,7 +264,7 @@ class Admission(AdmissionBase):
             self._end_ramp("ramp.end")
         if self.ramp is not None and self._is_ramp_timed:
             self.ramp = replace(self.ramp, min_duration_ms=1000 * policy.ramp_min_duration_s)
-        self.shedding.update(policy, _now_ms())
+        self.shedding.update(policy, clock_ms())
         if self.shedding.classes:
             self.on_shedding()
         self._set_limit()
@@ -286,7 +287,7 @@ class Admission(AdmissionBase):
             self._end_ramp("ramp.end")
             self._set_limit()
         if is_remote:
-            self.shedding.end(_now_ms())
+            self.shedding.end(clock_ms())
         elif failover is not None:
             self.on_failover(failover)
         if is_first or is_remote or not self._policy.admission:
@@ -297,7 +298,7 @@ class Admission(AdmissionBase):
                 self._baseline_concurrency,
                 start_percent=self._policy.ramp_start_percent,
                 window_ms=self._policy.ramp_window_s * 1000,
-                now_ms=_now_ms(),
+                now_ms=clock_ms(),
                 max_limit=self._policy.max_concurrent_statements,
             )
             self._replace_ramp(ramp)
@@ -320,7 +321,7 @@ class Admission(AdmissionBase):
         self.failover_epoch = progress.epoch
         if not policy.admission:
             return
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         started_ms = now_ms - progress.age_ms
         if progress.may_shed:
             self.shedding.start(policy, progress.epoch, started_ms, now_ms)
@@ -363,12 +364,12 @@ class Admission(AdmissionBase):
     def update_server_load(self, load: ServerLoad, epoch: int) -> None:
         if epoch == self.epoch:
             self._load = load
-            self._load_received_ms = _now_ms()
+            self._load_received_ms = clock_ms()
 
     def apply_ramp_request(self, request: RampAction) -> None:
         """Apply an operator's request to the active ramp, if any. `RampAction.END` also ends shedding."""
         if request is RampAction.END:
-            self.shedding.end(_now_ms())
+            self.shedding.end(clock_ms())
         if self.ramp is not None:
             self.ramp = self.ramp.apply_request(request)
             self._poll()
@@ -409,7 +410,7 @@ class Admission(AdmissionBase):
             self._baseline.medians_ms.append(median_ms)
 
     def _poll(self) -> None:
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         if self.ramp is not None:
             self._advance_ramp(self.ramp, now_ms)
         if self._is_ramp_timed:
@@ -469,12 +470,12 @@ class Admission(AdmissionBase):
             self._record_ramp_end(ramp, rule, health)
 
     def _record_ramp_end(self, ramp: Ramp, rule: str, health: RampStepHealth | None) -> None:
-        detail = {"duration_ms": round(_now_ms() - ramp.started_ms), **self._describe_minimum(ramp)}
+        detail = {"duration_ms": round(clock_ms() - ramp.started_ms), **self._describe_minimum(ramp)}
         self.record_event("ramp.ended", rule, {**detail, **(_format_health(health) if health is not None else {})})
 
     def _begin_step(self) -> None:
         self._extra_slots = 0
-        self._stalled_since_ms = _now_ms()
+        self._stalled_since_ms = clock_ms()
         self._waited_at_step_start = self.limiter.queued_total
         self._completed_at_step_start = self.limiter.completed
         self.limiter.durations_ms.clear()
@@ -506,7 +507,7 @@ class Admission(AdmissionBase):
     def status(self) -> AdmissionStatus:
         limiter = self.limiter
         ramp = self.ramp
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         return {
             "limit": self.limit,
             "in_flight": limiter.in_flight,
@@ -529,7 +530,7 @@ class Admission(AdmissionBase):
         }
 
     def _build_ramp_status(self, ramp: Ramp) -> RampStatus:
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         return {
             "percent": ramp.percent,
             "limit": ramp.limit,
@@ -570,7 +571,3 @@ def _resolve_waiter(future: AdmissionFuture, refusal: m.ErrorReport | None) -> N
 def _format_health(health: RampStepHealth) -> dict[str, JsonValue]:
     values = {"latency_ms": health.latency_ms, "baseline_ms": health.baseline_ms, **asdict(health.load)}
     return {"queued": health.queued, **{name: round(value, 1) for name, value in values.items() if value is not None}}
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

@@ -29,6 +29,7 @@ from holdfast.core.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_
 from holdfast.proxy.admission.admission import Admission, AdmissionFuture
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.probation import Probation
+from holdfast.proxy.clock import clock_ms
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.system import schedule
@@ -169,21 +170,21 @@ class Quarantine(OptionalFeature):
                     (existing.queue, existing.refused) if existing is not None else (deque[QuarantinePermit](), 0)
                 )
                 existing = self._entries[key] = _QuarantineEntry(
-                    query, Probation(query.sessions, _now_ms()), queue, refused
+                    query, Probation(query.sessions, clock_ms()), queue, refused
                 )
                 if self._admission.group.count > 1:
                     existing.probation.share = 0
                     existing.probation.sessions *= self._admission.group.count  # only one worker has counted them
                     self._admission.group.needs_share.set()
                 if query.memory_bytes:  # just after a promotion, the agent may be too busy to enforce the limit in time
-                    existing.probation.suspend(_now_ms())
+                    existing.probation.suspend(clock_ms())
             existing.query = query
             self._admit_waiters(existing)
         self.is_enabled = bool(self._entries)
 
     def list_probations(self) -> list[tuple[str, Probation, int]]:
         """Return the ID, the probation and the number of waiting sessions of each query."""
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         return [(key, e.probation, len(e.queue) + (now_ms < e.wanted_until_ms)) for key, e in self._entries.items()]
 
     def set_share(self, key: str, share: int) -> None:
@@ -225,7 +226,7 @@ class Quarantine(OptionalFeature):
         if quarantine_permit.entry is entry:
             quarantine_permit.is_executed |= is_executed
             if is_first:  # exclude time spent waiting for admission or a server
-                quarantine_permit.since_ms = _now_ms()
+                quarantine_permit.since_ms = clock_ms()
             return None
         if entry.query.state is QuarantineState.REFUSED:
             return self._refuse(entry, quarantine_permit, may_wait=may_wait)
@@ -235,7 +236,7 @@ class Quarantine(OptionalFeature):
             _admit(quarantine_permit, entry, is_executed=is_executed)
             return None
         if not may_wait or len(entry.queue) >= WAITING_MAX:
-            entry.wanted_until_ms = _now_ms() + 2 * RETRY_MS
+            entry.wanted_until_ms = clock_ms() + 2 * RETRY_MS
             entry.refused += 1
             return _build_probation_error(entry.query)
         loop = asyncio.get_running_loop()
@@ -251,8 +252,8 @@ class Quarantine(OptionalFeature):
     ) -> AdmissionFuture | m.ErrorReport:
         """Refuse a statement, with a delay if clients keep retrying it. Each retry usually costs a login."""
         entry.refused += 1
-        entry.rapid_refusals = entry.rapid_refusals + 1 if _now_ms() - entry.refused_ms < RETRY_MS else 1
-        entry.refused_ms = _now_ms()
+        entry.rapid_refusals = entry.rapid_refusals + 1 if clock_ms() - entry.refused_ms < RETRY_MS else 1
+        entry.refused_ms = clock_ms()
         error = _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
         if entry.rapid_refusals <= PROMPT_REFUSALS_MAX or not may_wait:
             return error
@@ -275,7 +276,7 @@ class Quarantine(OptionalFeature):
             return
         if failed or not quarantine_permit.is_executed:
             entry.probation.release()
-        elif entry.probation.complete(_now_ms() - quarantine_permit.since_ms, _now_ms()) and self._is_current(entry):
+        elif entry.probation.complete(clock_ms() - quarantine_permit.since_ms, clock_ms()) and self._is_current(entry):
             self._apply_change(
                 entry.query.id, lambda existing: None if existing is None else pass_probation(existing, _wall_ms())
             )
@@ -323,7 +324,7 @@ class Quarantine(OptionalFeature):
         login = truncate_name(holder.login.user), truncate_name(holder.login.database)
         # One byte more than a fingerprint reads, so that it still sees that the text was longer.
         statement = _LostStatement(
-            target, pid, login, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms(), has_quit
+            target, pid, login, running[0][: READ_BYTES_MAX + 1], running[1], clock_ms(), has_quit
         )
         self._lost_statements.append(statement)
         for entry in self._entries.values():  # an agent may have terminated the backend at its memory limit
@@ -344,7 +345,7 @@ class Quarantine(OptionalFeature):
         if statement is not None:
             self._quarantine(statement, report)
         elif is_recent:
-            self._unmatched_reports[report.node] = report, _now_ms()
+            self._unmatched_reports[report.node] = report, clock_ms()
 
     def _quarantine(self, statement: _LostStatement, report: CrashReport) -> None:
         texts = Counter(lost.sql for lost in self._lost_statements if lost.target.node == report.node)
@@ -400,7 +401,7 @@ class Quarantine(OptionalFeature):
     async def run(self) -> None:
         """Expire records, suspensions and interrupted statements until cancelled. This does not depend on the DCS."""
         async for _ in schedule.every(EXPIRY_INTERVAL_S):
-            oldest_ms = _now_ms() - MATCH_WINDOW_MS
+            oldest_ms = clock_ms() - MATCH_WINDOW_MS
             while self._lost_statements and self._lost_statements[0].lost_ms < oldest_ms:
                 self._lost_statements.popleft()
             self._unmatched_reports = {
@@ -408,8 +409,8 @@ class Quarantine(OptionalFeature):
             }
             for entry in self._entries.values():
                 if entry.query.memory_bytes and not self._has_primary():  # a slow failover must not use up the delay
-                    entry.probation.extend_suspension(_now_ms())
-                entry.probation.resume_if_due(_now_ms())
+                    entry.probation.extend_suspension(clock_ms())
+                entry.probation.resume_if_due(clock_ms())
                 self._admit_waiters(entry)
             for query in list(self._queries.values()):
                 if self._keep_unless_expired(query) is None:
@@ -441,7 +442,7 @@ class Quarantine(OptionalFeature):
 def _admit(quarantine_permit: QuarantinePermit, entry: _QuarantineEntry, *, is_executed: bool) -> None:
     entry.probation.admit()
     quarantine_permit.entry = entry
-    quarantine_permit.since_ms = _now_ms()
+    quarantine_permit.since_ms = clock_ms()
     quarantine_permit.is_executed = is_executed
 
 
@@ -477,10 +478,6 @@ def _build_blocked_error(query: QuarantinedQuery, quarantine_duration_s: int) ->
         detail=f"query={query.id} state=refused",
         hint=f"Nothing was executed. {expiry} To lift it, run `holdfast traffic quarantine release {query.id}`.",
     )
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000
 
 
 def _wall_ms() -> float:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -49,6 +48,7 @@ from holdfast.proxy.admission.sampling import (
     ThrottledSession,
 )
 from holdfast.proxy.admission.throttled_queries import UNNAMED, Prediction, ThrottledQueries, ThrottledQuery
+from holdfast.proxy.clock import clock_ms
 from holdfast.system.tasks import cancel_and_wait
 
 _CONTROL_INTERVAL_MS: Final = 1000
@@ -107,7 +107,7 @@ class Throttle:
         self._restriction: WriteRestriction | None = None
         self._restriction_epoch = 0
         self._restriction_ms = -math.inf
-        self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
+        self._sampled_ms = self._controlled_ms = self._rotated_ms = clock_ms()
 
     def apply_policy(self, policy: Policy) -> None:
         mode = policy.throttling if policy.admission else ThrottlingMode.OFF
@@ -148,18 +148,18 @@ class Throttle:
         if server is None or self.needs_frequent_samples or self.write_restriction is not None or self.is_using(name):
             return True
         is_throttling = any(report.throttled_load or report.queries for report in server.activity.reports)
-        return is_throttling or _now_ms() - server.sampled_ms >= ProxyTimeouts.unused_activity_interval_ms
+        return is_throttling or clock_ms() - server.sampled_ms >= ProxyTimeouts.unused_activity_interval_ms
 
     @property
     def write_restriction(self) -> WriteRestriction | None:
         """The restriction that the current primary's agent asks for. It lapses if the agent stops responding."""
-        is_recent = _now_ms() - self._restriction_ms <= ProxyTimeouts.activity_timeout_ms
+        is_recent = clock_ms() - self._restriction_ms <= ProxyTimeouts.activity_timeout_ms
         return self._restriction if is_recent and self._restriction_epoch == self._admission.epoch else None
 
     def restrict_writes(self, restriction: WriteRestriction | None, epoch: int) -> None:
         self._restriction = restriction
         self._restriction_epoch = epoch
-        self._restriction_ms = _now_ms()
+        self._restriction_ms = clock_ms()
 
     # The sessions' interface
 
@@ -216,13 +216,13 @@ class Throttle:
             # Later transactions wait at their first statement, before they hold locks or a pooled connection.
             self._queries.add_statement(query, query.key._replace(statement_hash=client.usage.opening_hash))
         if permit.is_trial:
-            limit.start(permit, _now_ms())
+            limit.start(permit, clock_ms())
             return True
-        if limit.try_start(permit, _now_ms()):
+        if limit.try_start(permit, clock_ms()):
             return True
         queue = self._admission.limiter.queues.get(query.key.traffic_class)
         if queue is not None and limit.waiting_count > queue.settings.max_queue_length and not permit.has_locks:
-            limit.remove(permit, _now_ms())
+            limit.remove(permit, clock_ms())
             return self._reject(query, SQLSTATE_QUEUE_FULL, f"{limit.waiting_count} executions are already queued")
         self._schedule(limit)
         return False
@@ -231,7 +231,7 @@ class Throttle:
         """End an execution or a wait, if there is one."""
         limit = throttle_permit.limit
         if limit is not None:
-            limit.remove(throttle_permit, _now_ms())
+            limit.remove(throttle_permit, clock_ms())
             if throttle_permit.is_trial:
                 prediction: Prediction = throttle_permit.holder.prediction
                 prediction.history.return_trial(prediction.familiarity)
@@ -244,24 +244,24 @@ class Throttle:
         cost_ms = duration_ms * client.throttle_permit.load
         if (server := self._sampler.servers.get(server_name)) is not None and duration_ms:
             cost_ms = server.take_cost_ms(
-                usage, duration_ms, client.throttle_permit, self.counter.running_count, _now_ms()
+                usage, duration_ms, client.throttle_permit, self.counter.running_count, clock_ms()
             )
         is_trial = client.throttle_permit.is_trial
-        if self._queries.record_completed(client.prediction, usage, cost_ms, _now_ms(), is_trial=is_trial):
+        if self._queries.record_completed(client.prediction, usage, cost_ms, clock_ms(), is_trial=is_trial):
             self._on_expensive(client, permit)
         elif self._queries.is_indebted(usage, client.prediction.query):
-            permit.excluded_until_ms = _now_ms() + _EXCLUDED_MS
+            permit.excluded_until_ms = clock_ms() + _EXCLUDED_MS
         else:
             usage.is_suspect = False
             is_protected = client.prediction.history.is_usually_cheap(client.prediction.familiarity)
-            permit.excluded_until_ms = 0.0 if is_protected else _now_ms() + _DOUBTED_MS
+            permit.excluded_until_ms = 0.0 if is_protected else clock_ms() + _DOUBTED_MS
 
     def _on_expensive(self, client: ThrottleClient, permit: Permit) -> None:
         if client.throttle_permit.is_trial and client.prediction is not None:
             client.prediction.history.fail_trial(client.prediction.familiarity)
         client.throttle_permit.is_trial = False  # so that it is not returned
         client.usage.is_suspect |= client.throttle_permit.query.name is UNNAMED
-        permit.excluded_until_ms = _now_ms() + _EXCLUDED_MS
+        permit.excluded_until_ms = clock_ms() + _EXCLUDED_MS
 
     def forget_session(self, session: ThrottledSession) -> None:
         self.routed_sessions.pop(session, None)
@@ -294,7 +294,7 @@ class Throttle:
         return history.try_take_trial(familiarity)
 
     def _start_waiting(self, limit: QueryLimit) -> None:
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         trials = sum(permit.is_trial for permit in limit.running)
         # Those that arrived last are the least likely to have caused the overload.
         for permit in (*reversed(limit.waiting_with_locks), *reversed(limit.waiting)):
@@ -334,7 +334,7 @@ class Throttle:
 
     def update(self, activity: ServerActivity | None, name: str = PRIMARY, requested_ms: float | None = None) -> None:
         """Apply the passing of time, and a sample of the server ``name`` that was requested at ``requested_ms``."""
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         if self.mode is not ThrottlingMode.OFF and activity is not None:
             self._apply_sample(name, activity, requested_ms or now_ms, now_ms)
         if now_ms - self._controlled_ms >= _CONTROL_INTERVAL_MS:
@@ -415,7 +415,7 @@ class Throttle:
         cpus = self._sampler.cpus
         if not self._queries.by_key:
             self._budget.on_overload(cpus)
-        self._queries.add(key, name, QueryLimit(rule, _now_ms(), cpus, self._budget.cpus), threshold_ms)
+        self._queries.add(key, name, QueryLimit(rule, clock_ms(), cpus, self._budget.cpus), threshold_ms)
         if key in self._queries.by_key:
             self.bursts.transfer(key.statement_hash)
 
@@ -459,7 +459,7 @@ class Throttle:
         """Count a running statement against its limit, unless it has a permit."""
         if client.throttle_permit.limit is None:
             prediction.query.prepare(client.throttle_permit)
-            prediction.query.limit.start(client.throttle_permit, _now_ms())
+            prediction.query.limit.start(client.throttle_permit, clock_ms())
             client.on_adopted(prediction)
 
     def _review_waiting(self) -> None:
@@ -539,7 +539,7 @@ class Throttle:
         await cancel_and_wait(self._requeue_task)
 
     def _is_blocked(self, name: str, queue: ClassQueue) -> bool:
-        is_running = any(not p.is_throttled and p.excluded_until_ms < _now_ms() for p in queue.short_running)
+        is_running = any(not p.is_throttled and p.excluded_until_ms < clock_ms() for p in queue.short_running)
         return is_running or bool(queue.waiting) or self._has_pool_waiters(name)
 
     def on_promotion(self) -> None:
@@ -547,8 +547,8 @@ class Throttle:
             return
         queues = self._admission.limiter.queues
         active = [name for name in queues if self._budget.monitors[name].per_s]
-        self._sampled_ms = _now_ms()
-        self._classes.on_promotion(queues, active, self._last_cpus, _now_ms())
+        self._sampled_ms = clock_ms()
+        self._classes.on_promotion(queues, active, self._last_cpus, clock_ms())
         self._publish()
 
     def _expire_waiting(self, limit: QueryLimit, now_ms: float) -> None:
@@ -562,7 +562,7 @@ class Throttle:
         self._queries.remove(queries)
         for query in queries:
             for permit in query.list_permits():
-                query.limit.remove(permit, _now_ms())
+                query.limit.remove(permit, clock_ms())
                 permit.holder.on_wait_ended(None)
             self._schedule(query.limit)
 
@@ -628,7 +628,3 @@ def describe_throttling(throttles: Mapping[str, Throttle]) -> ThrottlingStatus:
         "burst_waits": sum(throttle.bursts.wait_count for throttle in throttles.values()),
         "limits": [{**limit, "port": port} for port, state in states.items() for limit in state["limits"]],
     }
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.proxy_status import BreakerStatus
 from holdfast.proxy.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
+from holdfast.proxy.clock import clock_ms
 from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.routing.router import ServerTarget
 
@@ -69,13 +69,13 @@ class CircuitBreakers:
         if epoch > self._epoch:
             self._epoch = epoch
             self._servers = {key: s for key, s in self._servers.items() if s.target.epoch >= epoch}
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         for entry in self._servers.values():
             entry.breaker.allow_probe(now_ms)
 
     def allows_attempt(self, target: ServerTarget) -> bool:
         entry = self._servers.get(_make_key(target))
-        return entry is None or entry.breaker.allows_attempt(_now_ms())
+        return entry is None or entry.breaker.allows_attempt(clock_ms())
 
     def is_closed(self, target: ServerTarget) -> bool:
         entry = self._servers.get(_make_key(target))
@@ -91,7 +91,7 @@ class CircuitBreakers:
         entry = self._servers.get(_make_key(target))
         if entry is None:
             entry = self._servers[_make_key(target)] = _BreakerEntry(target, CircuitBreaker(self._limits))
-        trial = entry.breaker.try_acquire(_now_ms())
+        trial = entry.breaker.try_acquire(clock_ms())
         if trial is None:
             yield False
             return
@@ -107,7 +107,7 @@ class CircuitBreakers:
             raise
         finally:
             with self._record_transition(entry):
-                entry.breaker.record_outcome(trial, outcome, _now_ms())
+                entry.breaker.record_outcome(trial, outcome, clock_ms())
 
     @contextmanager
     def _record_transition(self, entry: _BreakerEntry) -> Iterator[None]:
@@ -120,7 +120,7 @@ class CircuitBreakers:
         if was_closed is is_closed:
             return
         if is_closed:
-            duration_ms = round(_now_ms() - breaker.opened_ms)
+            duration_ms = round(clock_ms() - breaker.opened_ms)
             self._record_event("breaker.closed", target.epoch, {"node": target.node, "duration_ms": duration_ms})
         else:
             self.opened_count += 1
@@ -128,7 +128,7 @@ class CircuitBreakers:
         self._on_change()
 
     def status(self) -> list[BreakerStatus]:
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         return [
             {
                 "node": entry.target.node,
@@ -143,7 +143,3 @@ class CircuitBreakers:
 
 def _make_key(target: ServerTarget) -> BreakerKey:
     return target.node, target.host, target.port, target.epoch
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

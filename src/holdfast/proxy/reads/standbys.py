@@ -29,6 +29,7 @@ from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.proxy_status import ReadCounterStatus, ReadStatus
 from holdfast.core.model.session_options import build_parameters
 from holdfast.core.model.wal_sample import WalSample
+from holdfast.proxy.clock import clock_ms
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
@@ -211,14 +212,14 @@ class _LsnSampler:
         self.was_requested = self._sample_requested.is_set()
         self._sample_requested.clear()
         request_tick = next(replicas.ticks)
-        sent_ms = _now_ms()
+        sent_ms = clock_ms()
         number = replicas.primary.begin_sample() if target.is_primary else 0
         replicas.counters.samples += 1
         sample = await read()
         position = standby_selection.EpochLsn(target.epoch, Lsn(sample.lsn))
         if target.is_primary:
             replicas.primary.geometry = standby_selection.WalGeometry(sample.page_bytes, sample.segment_bytes)
-            replicas.primary.record_sample(number, sent_ms, position, _now_ms(), Lsn(sample.flush_lsn))
+            replicas.primary.record_sample(number, sent_ms, position, clock_ms(), Lsn(sample.flush_lsn))
         else:
             self.confirmed_tick = request_tick
             self.position = position
@@ -283,7 +284,7 @@ class ReadReplica:
 
     def __init__(self, replicas: ReadReplicaSet, target: ServerTarget) -> None:
         self.target = target
-        self.since_ms = _now_ms()
+        self.since_ms = clock_ms()
         self.lag_state = standby_selection.StandbyEligibility()
         self.sampler = _LsnSampler(replicas, target)
         self.active_reads: dict[ServerConnection, RoutedWork] = {}
@@ -524,7 +525,7 @@ class ReadReplicaSet:
             if replica.sampler is not sampler:
                 continue
             previous = replica.lag_state
-            replica.lag_state = standby_selection.update_eligibility(previous, lag_ms, self.bounds, _now_ms())
+            replica.lag_state = standby_selection.update_eligibility(previous, lag_ms, self.bounds, clock_ms())
             if previous.is_eligible != replica.lag_state.is_eligible and previous.was_evaluated:
                 transition = "readmitted" if replica.lag_state.is_eligible else "excluded"
                 log.info(
@@ -553,7 +554,7 @@ class ReadReplicaSet:
         """Return the standbys within the lag limit, best first."""
         self._round_robin_index += 1
         members = [r for r in self._members if r.lag_state.is_eligible and r.sampler.position is not None]
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         choices = [
             standby_selection.ReadCandidate(len(r.active_reads), r.lag_state.lag_ms or 0.0, now_ms - r.since_ms)
             for r in members
@@ -599,7 +600,7 @@ class ReadReplicaSet:
 
     def order_by_load(self, targets: list[ServerTarget], round_robin_index: int) -> list[ServerTarget]:
         """Order standbys for a new session on the read-only port, by connection count and lag."""
-        now_ms = _now_ms()
+        now_ms = clock_ms()
         known = {r.target.node: (r.lag_state.lag_ms or 0.0, now_ms - r.since_ms) for r in self._members}
         choices = [
             standby_selection.ReadCandidate(self._count_connections(t), *known.get(t.node, (0.0,))) for t in targets
@@ -679,7 +680,3 @@ class ReadReplicaSet:
                 for r in self._members
             ],
         }
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.proxy.admission import admission, quarantine, ramp_control, server_load, throttle
+from holdfast.proxy import clock
+from holdfast.proxy.admission import admission, quarantine, ramp_control, server_load
 
 
 @pytest.fixture
@@ -14,6 +15,6 @@ def loop_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     def read_s() -> float:
         return asyncio.get_running_loop().time()
 
-    for module in (admission, quarantine, ramp_control, server_load, throttle):
+    for module in (admission, clock, quarantine, ramp_control, server_load):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=read_s, time=read_s))
     monkeypatch.setattr(random, "random", lambda: 0.5)

@@ -14,7 +14,7 @@ from tests.support.proxy.cluster import until
 async def test_delay_does_not_end_while_there_is_no_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quarantine, "EXPIRY_INTERVAL_S", 0.01)
     clock_ms = Mock(return_value=0)
-    monkeypatch.setattr(quarantine, "_now_ms", clock_ms)
+    monkeypatch.setattr(quarantine, "clock_ms", clock_ms)
     has_primary = Mock(return_value=False)
     queries = quarantine.Quarantine(has_primary=has_primary)
     queries.put_query(
