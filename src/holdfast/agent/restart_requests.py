@@ -1,6 +1,7 @@
 """The route by which an operator has the agent restart its server."""
 
 from collections.abc import Awaitable, Callable
+from typing import Final
 
 from aiohttp import web
 
@@ -15,6 +16,10 @@ from holdfast.ha.observation import Observation
 from holdfast.ha.restart_order import find_restart_blocker, is_needed_by_quorum, select_own_node
 from holdfast.postgres.instance import Instance
 from holdfast.system import schedule
+from holdfast.system.waiting import Wait
+
+_WITHDRAWAL_REQUESTS: Final = 5
+"""Time for the HA loop to publish the node's record, in timeouts of a DCS request."""
 
 
 class RestartHandler:
@@ -50,7 +55,9 @@ class RestartHandler:
         pid = self._instance.postmaster_pid
         was_needed = _is_needed_by_quorum(o)  # the requester has checked or accepted this
         self._draining_pids.append(pid)
-        try:  # the proxies move their read sessions meanwhile
+        try:
+            await self._wait_until_withdrawn(o.node)
+            # The proxies move their read sessions meanwhile.
             await schedule.delay(self._instance.timeouts.switchover_drain_timeout_ms / 1000)
             if (draining := self._agent.control.create_drain(o, drain)) is not None:
                 await draining.wait_for_long_work()
@@ -68,6 +75,15 @@ class RestartHandler:
             return False, "another standby has stopped streaming during the drain: check `holdfast status`"
         self._instance.restart_pid = pid
         return True, "\n".join(("the standby restarts", *(draining.notices if draining else ())))
+
+    async def _wait_until_withdrawn(self, node: str) -> None:
+        """Wait until the DCS shows that ``node`` serves no reads, which takes seconds on a saturated host.
+
+        After a timeout, the restart proceeds: a server that needs one must not depend on the DCS.
+        """
+        cache = self._agent.dcs_cache
+        wait = Wait(_WITHDRAWAL_REQUESTS * self._instance.timeouts.dcs_request_timeout_ms / 1000)
+        await wait.until(lambda: node not in cache.nodes or not cache.nodes[node].is_serving)
 
 
 def _is_needed_by_quorum(o: Observation) -> bool:

@@ -204,6 +204,7 @@ async def test_standby_is_restarted_unless_the_cluster_changes_during_its_drain(
     agent = FakeAgent(N2)
     agent.changes["peers"] = {"n3": replace(peer(N3), last_poll_succeeded=True)}
     cast(Any, agent).control = fake(create_drain=lambda o, options: None)
+    cast(Any, agent).dcs_cache = fake(nodes={})
     instance = fake(postmaster_pid=7, restart_pid=None, timeouts=TIMEOUTS)
     handler = RestartHandler(cast(Any, agent), instance, returning(list))
     route = build_restart_route(handler)
@@ -215,3 +216,25 @@ async def test_standby_is_restarted_unless_the_cluster_changes_during_its_drain(
     during(agent)
     assert (await request)[0] == status
     assert (instance.restart_pid, handler.is_draining()) == ((7, True) if status == 200 else (None, False))
+
+
+@pytest.mark.parametrize("is_published", [True, False])
+@in_simulated_time
+async def test_proxies_have_the_drain_timeout_after_the_dcs_shows_that_a_standby_serves_no_reads(
+    is_published: bool,
+) -> None:
+    agent = FakeAgent(N2)
+    agent.changes["peers"] = {"n3": replace(peer(N3), last_poll_succeeded=True)}
+    records = {"n2": fake(is_serving=True)}
+    cast(Any, agent).control = fake(create_drain=lambda o, options: None)
+    cast(Any, agent).dcs_cache = fake(nodes=records)
+    instance = fake(postmaster_pid=7, restart_pid=None, timeouts=TIMEOUTS)
+    request = asyncio.create_task(RestartHandler(cast(Any, agent), instance, returning(list)).request("standby"))
+    drain_s = TIMEOUTS.switchover_drain_timeout_ms / 1000
+    await asyncio.sleep(2 * drain_s)
+    assert instance.restart_pid is None
+    records["n2"] = fake(is_serving=not is_published)
+    published_s = now_s()
+    assert await request == (True, "the standby restarts")
+    assert now_s() - published_s >= drain_s
+    assert (now_s() - published_s < 2 * drain_s) is is_published
