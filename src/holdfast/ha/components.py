@@ -18,6 +18,7 @@ from holdfast.core.model.components import (
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.proxy_status import VirtualAddressStatus
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.failover_forecast import NodeReports
 from holdfast.ha.health_checks import HealthCondition
@@ -28,6 +29,7 @@ TARGET_KINDS: Mapping[str, ComponentKind] = {
     RehearsalKind.DCS: ComponentKind.DCS,
     RehearsalKind.DCS_PEER: ComponentKind.DCS,
 }
+_NOT_RUNNING = (ServerStatus.ABSENT, ServerStatus.STOPPED, ServerStatus.STARTING)
 _HINTS = {
     ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` and `systemctl start holdfast-etcd` on {host}, or read the "
     "log of your own etcd. If the data of a member that `holdfast init` has set up is damaged, stop that service, and "
@@ -81,12 +83,20 @@ def list_components(
     slow_agents: Collection[str] = (),
 ) -> tuple[Component, ...]:
     """Return every declared component. ``reports`` has an entry for each voter, which is None after an error."""
-    return (
+    components = (
         *_list_agents(topology, reports, report_errors or {}, slow_agents),
         *_list_dcs_members(topology, reports),
         *_list_proxies(topology, proxies, proxy_hosts),
         *_list_vip_services(topology, proxies),
     )
+    # After a boot, a node's agent responds before the others have learned that its server is not running yet.
+    stopped = {name for name, report in reports.items() if report and report.status in _NOT_RUNNING}
+    return tuple(_omit_failed_logins(component, stopped) for component in components)
+
+
+def _omit_failed_logins(component: Component, nodes: Collection[str]) -> Component:
+    failures = (f for f in component.failures if f.kind != RehearsalKind.SERVER or f.target not in nodes)
+    return replace(component, failures=tuple(failures))
 
 
 def _list_agents(

@@ -337,6 +337,18 @@ def test_etcd_member_belongs_to_the_host_of_its_client_url(name: str, url: str, 
     assert f"host {host or name} " in next(describe_components(components)).message
 
 
+@pytest.mark.parametrize("status", list(ServerStatus))
+def test_failed_login_is_no_finding_while_the_target_reports_that_its_server_does_not_run(status: ServerStatus) -> None:
+    failures = (make_failure(RehearsalKind.SERVER, "n2"), make_failure(RehearsalKind.AGENT, "n2"))
+    reports = {"n1": report(N1, rehearsals=RehearsalReport(failures)), "n2": report(N2, status=status)}
+    proxy = ProxyFacts(make_proxy(HOSTS["n3"]), failures=failures)
+    findings = describe_components(list_components(TOPOLOGY, reports, [proxy], ()))
+    expected = ["agent n2 fails", "on n3, agent n2 fails"]
+    if status in (ServerStatus.PRIMARY, ServerStatus.STANDBY, ServerStatus.UNRESPONSIVE):
+        expected += ["server n2 fails", "on n3, server n2 fails"]
+    assert sorted(finding.message for finding in findings) == sorted(expected)
+
+
 def test_cluster_without_any_proxy_has_an_alarm_that_names_no_host() -> None:
     (finding,) = describe_components(list_components(TOPOLOGY, {}, (), ()))
     assert finding == replace(HealthCondition.PROXY_UNAVAILABLE.describe(finding.detail), subject="proxy")
