@@ -18,8 +18,8 @@ from holdfast.postgres.instance import Instance
 from holdfast.system import schedule
 from holdfast.system.waiting import Wait
 
-_WITHDRAWAL_REQUESTS: Final = 5
-"""Time for the HA loop to publish the node's record, in timeouts of a DCS request."""
+_WITHDRAWAL_TIMEOUT_S: Final = 10
+"""Time for the HA loop to publish the node's record."""
 
 
 class RestartHandler:
@@ -82,7 +82,7 @@ class RestartHandler:
         After a timeout, the restart proceeds: a server that needs one must not depend on the DCS.
         """
         cache = self._agent.dcs_cache
-        wait = Wait(_WITHDRAWAL_REQUESTS * self._instance.timeouts.dcs_request_timeout_ms / 1000)
+        wait = Wait(_WITHDRAWAL_TIMEOUT_S, max_factor=6)  # the requester waits for two minutes
         await wait.until(lambda: node not in cache.nodes or not cache.nodes[node].is_serving)
 
 
