@@ -16,9 +16,10 @@ from holdfast_lab.drill.scenario import DrillContext
 
 POLL_INTERVAL_S = 0.2
 CONNECT_TIMEOUT_S = 2
+# On a saturated server, now() can be much earlier than the moment at which the activity is read.
 _ACTIVITY_QUERY = f"""
 SELECT count(*) FILTER (WHERE runs),
-       count(*) FILTER (WHERE runs AND query_start < now() - interval '{LONG_RUNNING_MS} ms'),
+       count(*) FILTER (WHERE runs AND query_start < clock_timestamp() - interval '{LONG_RUNNING_MS} ms'),
        count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
   FROM pg_stat_activity, LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query <> %s AS runs) AS r
  WHERE backend_type = 'client backend'
