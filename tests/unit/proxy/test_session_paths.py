@@ -147,6 +147,26 @@ def test_write_outside_a_block_waits_for_a_catalog_check(
     assert proxy.executed[-1] != f"n1: {STATE_QUERY}"
 
 
+@in_both_pool_modes
+@pytest.mark.parametrize("write", [INSERT, extended(INSERT)])
+def test_catalog_check_before_a_write_waits_for_admission(proxy: ScriptedProxy, write: str | bytes) -> None:
+    def refresh(*arguments: object) -> Iterator[Any]:
+        yield m.query(STATE_QUERY), id
+
+    vars(proxy.catalog).update(refresh=refresh)
+    client = connect_warm(proxy)
+    proxy.endpoint.commit_tracker.is_enabled = True
+    proxy.catalog.due_s = 0
+    proxy.close_admission()
+    client.run(write)
+    assert proxy.executed == []
+    proxy.open_admission()
+    proxy.answer()
+    assert proxy.executed[:2] == [f"n1: {STATE_QUERY}", f"n1: {INSERT}"]
+    assert proxy.endpoint.admission.limiter.completed == 2
+    assert proxy.list_leaks() == []
+
+
 @pytest.mark.parametrize("encode", [m.query, extended])
 @pytest.mark.parametrize(
     ("count", "condition", "is_checked"),

@@ -869,10 +869,8 @@ class Session:
         if self.server is None and self._try_roll_back(request):
             return None
         if self._routed_read is None:  # a single read has its server, and does not load the primary
-            decision = self._hold(request) or self._place(request)
-            if decision is None and not self.is_recovering:
-                decision = self._state_check.await_catalog(request)
-            if (decision := decision or self._admit(request)) is not None:
+            decision = self._hold(request) or self._place(request) or self._admit(request)
+            if decision is not None:
                 return decision
         server = self.server
         assert server is not None
@@ -1007,7 +1005,11 @@ class Session:
     # Admit, prepare and send
 
     def _admit(self, request: Request) -> Decision:
-        if (decision := self._admission_control.decide(request)) is not None:
+        """Take the permit before any catalog check, of which a cold primary would otherwise get one per connection."""
+        decision = self._admission_control.decide(request)
+        if decision is None and not self.is_recovering:
+            decision = self._state_check.await_catalog(request)
+        if decision is not None:
             return decision
         self._admission_control.count_execution(request)
         if self.exchange.queue.status != m.IDLE and self.exchange.queue.is_between_statements:
