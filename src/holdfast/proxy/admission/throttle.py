@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -102,7 +103,8 @@ class Throttle:
         self.routed_sessions = self._sampler.routed_sessions
         self._timers: dict[QueryLimit, asyncio.TimerHandle] = {}
         self._announced: list[tuple[ThrottleRule, str, Fingerprint | None]] = []
-        self._deadlocks: dict[QueryKey, tuple[int, int]] = {}
+        self._deadlocks: dict[QueryKey, deque[tuple[float, int]]] = {}
+        """The time of each query's last deadlocks, and its count of executions then."""
         self._last_cpus = 0.0
         self._restriction: WriteRestriction | None = None
         self._restriction_epoch = 0
@@ -272,9 +274,12 @@ class Throttle:
         key = QueryKey(permit.traffic_class, self.counter.hash_statement(sql, 0, usage))
         if self.mode is ThrottlingMode.OFF or key in self._queries.by_key or len(self._deadlocks) >= _DEADLOCKING_MAX:
             return
-        count, first = self._deadlocks.get(key, (0, self._get_count(key.statement_hash)))
-        self._deadlocks[key] = count + 1, first
-        if count + 1 < max(_DEADLOCKS_MIN, (self._get_count(key.statement_hash) - first) / _EXECUTIONS_PER_DEADLOCK):
+        executions = self.counter.executions[key.statement_hash % HASH_BUCKETS]
+        recent = self._deadlocks.setdefault(key, deque(maxlen=_DEADLOCKS_MIN))
+        recent.append((clock_ms(), executions))
+        first_ms, first_executions = recent[0]
+        is_repeated = len(recent) == _DEADLOCKS_MIN and clock_ms() - first_ms < _COUNTING_MS
+        if not is_repeated or executions - first_executions > _DEADLOCKS_MIN * _EXECUTIONS_PER_DEADLOCK:
             return
         self._add_query(key, fingerprint(sql), ThrottleRule.DEADLOCKS)
         for _, session in list(self._sampler.list_sessions(PRIMARY)):
@@ -513,7 +518,9 @@ class Throttle:
             self._requeue_task = asyncio.create_task(self._requeue(excess))
         if now_ms - self._rotated_ms >= _COUNTING_MS:
             self._rotated_ms = now_ms
-            self._deadlocks.clear()
+            self._deadlocks = {
+                key: recent for key, recent in self._deadlocks.items() if now_ms - recent[-1][0] < _COUNTING_MS
+            }
             self.bursts.shrink_windows()
 
     def _take_interval(self, now_ms: float, duration_ms: float) -> ControlInterval:
@@ -578,9 +585,6 @@ class Throttle:
         # Beside direct clients, each further execution gains CPU time. A window would only leave it to them.
         worker_cpus = (self._sampler.cpus + self._sampler.direct_load) / self._admission.group.count
         self.bursts.set_server_cpus(worker_cpus if is_on and self._sampler.servers else None)
-
-    def _get_count(self, statement_hash: int) -> int:
-        return self.counter.executions[statement_hash % HASH_BUCKETS]
 
     def _announce(self) -> None:
         previous = self._announced

@@ -505,6 +505,24 @@ async def test_three_frequent_deadlocks_in_ten_seconds_serialize_a_query(
         assert port.limits == [(SCAN_ID, 2, 1)]
 
 
+@pytest.mark.parametrize(("earlier_s", "earlier_executions"), [(0, 0), (2, 0), (0, 1000)])
+@in_simulated_time
+async def test_last_three_deadlocks_count_whenever_they_begin(earlier_s: int, earlier_executions: int) -> None:
+    port = Port()
+    (client,) = port.begin(1)
+    if earlier_executions:
+        port.throttle.record_deadlock(client.permit, client.usage, SCAN)
+    for _ in range(earlier_executions):
+        Client(port).begin().end()
+    await port.tick(earlier_s)
+    for _ in range(2):
+        port.throttle.record_deadlock(client.permit, client.usage, SCAN)
+        await port.tick(4)
+    assert port.limits == []
+    port.throttle.record_deadlock(client.permit, client.usage, SCAN)
+    assert port.events == [(STARTED, "throttle.deadlocks")]
+
+
 @in_simulated_time
 async def test_lower_class_is_limited_after_a_promotion_until_that_is_unneeded() -> None:
     port = Port()
