@@ -171,7 +171,8 @@ class ClassPriority:
     def _adjust_limit(self, interval: ControlInterval, weight: int, ratio: float) -> None:
         cpus = interval.cpus
         proxies = 1 + len(interval.other_reports)
-        is_idle = sum(activity.load for activity, _ in interval.samples) < len(interval.samples) * cpus / 4
+        # Twice this load would not saturate the server.
+        is_idle = sum(activity.load for activity, _ in interval.samples) < len(interval.samples) * cpus / 2
         # The ratio does not include the wait for admission, where each slot of another class lengthens the queue.
         protected = [queue for queue in interval.queues.values() if queue.settings.weight >= weight]
         if interval.has_ramp and any(queue.count_eligible(interval.now_ms) for queue in protected):
