@@ -20,11 +20,10 @@ RAMP_EVENTS = [("started", -9000, 99), ("started", 500, 8), ("step", 1500, 16), 
 """Ramp events as (kind, time, limit). The primary fails at 0; the first event is from an earlier failover."""
 
 
-def steps(active_by_ms: dict[int, int]) -> tuple[RampStepResult, ...]:
+def steps(active_by_ms: dict[int, int], possibly_long: int = 0) -> tuple[RampStepResult, ...]:
     events = [Event(at_ms, "proxy", f"ramp.{kind}", 2, detail={"limit": limit}) for kind, at_ms, limit in RAMP_EVENTS]
-    return build_ramp_steps(
-        events, [ServerLoadSample(at_ms, "n2", active, 0, 30, 97) for at_ms, active in active_by_ms.items()], 0
-    )
+    samples = [ServerLoadSample(at_ms, "n2", active, possibly_long, 30, 97) for at_ms, active in active_by_ms.items()]
+    return build_ramp_steps(events, samples, 0)
 
 
 def ramp_comparison(**changes: object) -> OverloadComparison:
@@ -49,6 +48,8 @@ def test_respected_ramp_passes_and_is_reported() -> None:
     [
         ({"steps": steps({600: 9})}, "ran 9 statements concurrently while the ramp limit was 8"),
         ({"steps": steps({400: 30})}, "ran 30 statements"),
+        ({"steps": steps({600: 14}, possibly_long=5)}, "ran 9 statements"),
+        ({"steps": steps({600: 19}, possibly_long=13)}, "ran 11 statements"),
         ({"steps": steps({600: 8, 3600: 15})}, "ran 15 statements"),
         ({"steps": steps({600: 7, 1600: 5})}, "inconclusive"),
         ({"steps": build_ramp_steps([], [], 0)}, "without a ramp"),

@@ -38,7 +38,9 @@ def build_ramp_steps(
         from_ms = event.at_ms if steps else failure_ms  # the first limit also applies before the ramp starts
         if steps and limit < steps[-1].limit:
             from_ms += LONG_RUNNING_MS  # lowering the limit does not cancel running statements
-        counts = [sample.active - sample.long_running for sample in samples if from_ms <= sample.at_ms < until_ms]
+        long_max = max([limit, *(step.limit for step in steps)])  # the limiter's allowance for long transactions
+        step_samples = [sample for sample in samples if from_ms <= sample.at_ms < until_ms]
+        counts = [sample.active - min(sample.possibly_long, long_max) for sample in step_samples]
         steps.append(
             RampStepResult(after_ms=round(event.at_ms - failure_ms), limit=limit, peak_active=max(counts, default=None))
         )

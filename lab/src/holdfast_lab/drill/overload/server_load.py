@@ -10,18 +10,25 @@ import psycopg
 
 from holdfast.core.model.errors import HoldfastError
 from holdfast.proxy.admission.limiter import LONG_RUNNING_MS
-from holdfast.proxy.pool.server_connection import ROLE_CHECK_SQL
 from holdfast_lab.drill.results.result import PeakServerLoad
 from holdfast_lab.drill.scenario import DrillContext
 
 POLL_INTERVAL_S = 0.2
 CONNECT_TIMEOUT_S = 2
+TRANSIT_MS = 250
+"""Allowance for the time from the proxy's admission to the start of the transaction on a saturated server."""
+_LOGIN_PATTERN = "begin %isolation level read committed; %"
+"""The proxy's queries on a new connection, which precede admission."""
+_OWN_PATTERN = "%/* holdfast */%"
 # On a saturated server, now() can be much earlier than the moment at which the activity is read.
 _ACTIVITY_QUERY = f"""
 SELECT count(*) FILTER (WHERE runs),
-       count(*) FILTER (WHERE runs AND query_start < clock_timestamp() - interval '{LONG_RUNNING_MS} ms'),
+       count(*) FILTER (WHERE runs AND (is_own OR age > interval '{LONG_RUNNING_MS - TRANSIT_MS} ms')),
        count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-  FROM pg_stat_activity, LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query <> %s AS runs) AS r
+  FROM pg_stat_activity,
+       LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query NOT LIKE %s AS runs,
+                       query LIKE %s AS is_own,
+                       clock_timestamp() - least(xact_start, query_start) AS age) AS r
  WHERE backend_type = 'client backend'
 """
 _TERMINATE_QUERY = """
@@ -36,9 +43,12 @@ class ServerLoadSample(NamedTuple):
     at_ms: float
     node: str
     active: int
-    """Running statements of the drill's client groups."""
-    long_running: int
-    """Running statements old enough that the concurrency limiter counts them separately."""
+    """Running statements of the drill's client groups, including the proxy's catalog checks for them."""
+    possibly_long: int
+    """Those of `active` that the concurrency limiter may count as long-running.
+
+    These are old transactions, and the proxy's catalog checks, whose age does not show that of their permit.
+    """
     connections: int
     max_connections: int
     """Connection limit for roles other than superusers."""
@@ -81,7 +91,7 @@ async def sample_server_load(
                 )
                 async with connection:
                     while True:
-                        parameters = (list(application_names), ROLE_CHECK_SQL)
+                        parameters = (list(application_names), _LOGIN_PATTERN, _OWN_PATTERN)
                         rows = await (await connection.execute(_ACTIVITY_QUERY, parameters, prepare=True)).fetchall()
                         samples.append(ServerLoadSample(time.time() * 1000, node, *rows[0]))
                         await asyncio.sleep(interval_s)
