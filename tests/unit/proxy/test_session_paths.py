@@ -13,6 +13,7 @@ import pytest
 from holdfast.core.model.quarantine import QuarantineState
 from holdfast.core.pgwire import headers
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.admission.quarantine import QuarantinePermit
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
 from tests.support.proxy.scripted_proxy import (
     FAILURE,
@@ -164,6 +165,33 @@ def test_catalog_check_before_a_write_waits_for_admission(proxy: ScriptedProxy, 
     proxy.answer()
     assert proxy.executed[:2] == [f"n1: {STATE_QUERY}", f"n1: {INSERT}"]
     assert proxy.endpoint.admission.limiter.completed == 2
+    assert proxy.list_leaks() == []
+
+
+@in_both_pool_modes
+@pytest.mark.parametrize("write", [INSERT, extended(INSERT)])
+def test_catalog_check_before_a_write_is_not_its_execution_on_probation(
+    proxy: ScriptedProxy, write: str | bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refresh(*arguments: object) -> Iterator[Any]:
+        yield m.query(STATE_QUERY), id
+
+    def on_batch_end(permit: QuarantinePermit, *, failed: bool) -> None:
+        if permit.entry is not None:
+            executed_at_release.append(f"n1: {INSERT}" in proxy.executed)
+        release(permit, failed=failed)
+
+    executed_at_release: list[bool] = []
+    release = proxy.endpoint.quarantine.on_batch_end
+    monkeypatch.setattr(proxy.endpoint.quarantine, "on_batch_end", on_batch_end)
+    vars(proxy.catalog).update(refresh=refresh)
+    client = connect_warm(proxy)
+    proxy.endpoint.commit_tracker.is_enabled = True
+    proxy.catalog.due_s = 0
+    proxy.quarantine(INSERT, QuarantineState.PROBATION)
+    client.run(write)
+    assert proxy.executed[0] == f"n1: {STATE_QUERY}"
+    assert executed_at_release == [True]
     assert proxy.list_leaks() == []
 
 

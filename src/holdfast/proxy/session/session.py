@@ -1540,7 +1540,7 @@ class Session:
 
     def _release_after_response(self) -> None:
         if self.exchange.queue.is_between_statements:
-            if self._wait_task is None:
+            if self._wait_task is None and not self._state_check.has_checked_catalog:  # else its statement is to come
                 self.permits.release_probation(has_failed=self.exchange.replies.has_failed)
             if self.link.pool_handle is not None:
                 self.link.pool_handle.names.reconcile(self.exchange.state.prepared)

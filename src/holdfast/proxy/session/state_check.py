@@ -68,12 +68,12 @@ class StateCheck:
         "_delivery",
         "_exchange",
         "_has_agent_left",
-        "_has_checked_catalog",
         "_is_commit_unverified",
         "_links",
         "_verified_checksum",
         "_verified_pins",
         "_version",
+        "has_checked_catalog",
         "inspection",
     )
 
@@ -88,7 +88,8 @@ class StateCheck:
         self._verified_checksum = ""  # that of the catalog just before the last state query, if it is known
         self._version: asyncio.Future[CatalogVersion] | None = None  # the answer for which the running check waits
         self._has_agent_left = False  # for the statement that is about to be sent
-        self._has_checked_catalog = False  # likewise
+        self.has_checked_catalog = False
+        """True from the end of `await_catalog` until the statement that has waited for it is sent."""
 
     def await_agent_exit(self, request: Request) -> Decision:
         """Delay a statement until the agent has closed its connection for catalog checks (`catalog_versions`).
@@ -119,7 +120,7 @@ class StateCheck:
         link = self._links.current
         server = link.server
         may_need_token = self._links.endpoint.commit_tracker.is_enabled and self._exchange.queue.is_idle
-        if server is None or link.routed or self._has_checked_catalog or not may_need_token:
+        if server is None or link.routed or self.has_checked_catalog or not may_need_token:
             return None
         text = request.sql or b""
         if not choose_token_form(text, False, NO_HAZARDS):
@@ -129,7 +130,7 @@ class StateCheck:
 
         def check(server: ServerConnection) -> InspectionSteps:
             yield from link.catalog.refresh(server, [text], self._ask_agent(server))
-            self._has_checked_catalog = True
+            self.has_checked_catalog = True
 
         async def begin() -> None:
             if server is self._links.server and self.inspection is None:
@@ -140,7 +141,7 @@ class StateCheck:
     def forget_preparation(self) -> None:
         """Let the next statement pass through `await_agent_exit` and `await_catalog` again."""
         self._has_agent_left = False
-        self._has_checked_catalog = False
+        self.has_checked_catalog = False
 
     def record_activity(self, kind: int, response: PendingResponse | None, buffer: bytes, start: int) -> None:
         """Record the code that the client's message at ``start`` runs."""
