@@ -65,7 +65,7 @@ _WAITING_TRIALS_MAX: Final = 2
 """Concurrent trials of sessions that were already waiting, many of which may be expensive."""
 _NEW_TRIAL_AGE_MS: Final = 1000
 """Wait after which a new session gets no trial: it is more likely a part of the overload than the next to arrive."""
-_DEADLOCKING_MAX: Final = 64
+_DEADLOCKS_MAX: Final = 64
 _DEADLOCKS_MIN = 3
 _EXECUTIONS_PER_DEADLOCK = 20
 
@@ -103,8 +103,8 @@ class Throttle:
         self.routed_sessions = self._sampler.routed_sessions
         self._timers: dict[QueryLimit, asyncio.TimerHandle] = {}
         self._announced: list[tuple[ThrottleRule, str, Fingerprint | None]] = []
-        self._deadlocks: dict[QueryKey, deque[tuple[float, int]]] = {}
-        """The time of each query's last deadlocks, and its count of executions then."""
+        self._deadlocks: dict[int, deque[tuple[float, QueryKey, int]]] = {}
+        """By `SessionUsage.salt`, a login's last deadlocks: the time, the query and its count of executions then."""
         self._last_cpus = 0.0
         self._restriction: WriteRestriction | None = None
         self._restriction_epoch = 0
@@ -272,14 +272,15 @@ class Throttle:
     def record_deadlock(self, permit: Permit, usage: SessionUsage, sql: bytes) -> None:
         """Count the deadlock of a statement outside a transaction block, and serialize one that deadlocks often."""
         key = QueryKey(permit.traffic_class, self.counter.hash_statement(sql, 0, usage))
-        if self.mode is ThrottlingMode.OFF or key in self._queries.by_key or len(self._deadlocks) >= _DEADLOCKING_MAX:
+        if self.mode is ThrottlingMode.OFF or key in self._queries.by_key:
             return
         executions = self.counter.executions[key.statement_hash % HASH_BUCKETS]
-        recent = self._deadlocks.setdefault(key, deque(maxlen=_DEADLOCKS_MIN))
-        recent.append((clock_ms(), executions))
-        first_ms, first_executions = recent[0]
-        is_repeated = len(recent) == _DEADLOCKS_MIN and clock_ms() - first_ms < _COUNTING_MS
-        if not is_repeated or executions - first_executions > _DEADLOCKS_MIN * _EXECUTIONS_PER_DEADLOCK:
+        history = self._deadlocks.setdefault(usage.salt, deque(maxlen=_DEADLOCKS_MAX))
+        history.append((clock_ms(), key, executions))
+        counts = [count for at_ms, other, count in history if other == key and clock_ms() - at_ms < _COUNTING_MS]
+        if len(counts) > _DEADLOCKS_MIN:
+            del counts[0]  # one isolated deadlock must not hide those that follow it
+        if len(counts) < _DEADLOCKS_MIN or not 0 <= executions - counts[0] <= len(counts) * _EXECUTIONS_PER_DEADLOCK:
             return
         self._add_query(key, fingerprint(sql), ThrottleRule.DEADLOCKS)
         for _, session in list(self._sampler.list_sessions(PRIMARY)):
@@ -519,7 +520,7 @@ class Throttle:
         if now_ms - self._rotated_ms >= _COUNTING_MS:
             self._rotated_ms = now_ms
             self._deadlocks = {
-                key: recent for key, recent in self._deadlocks.items() if now_ms - recent[-1][0] < _COUNTING_MS
+                salt: history for salt, history in self._deadlocks.items() if now_ms - history[-1][0] < _COUNTING_MS
             }
             self.bursts.shrink_windows()
 

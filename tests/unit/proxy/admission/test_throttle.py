@@ -507,7 +507,7 @@ async def test_three_frequent_deadlocks_in_ten_seconds_serialize_a_query(
 
 @pytest.mark.parametrize(("earlier_s", "earlier_executions"), [(0, 0), (2, 0), (0, 1000)])
 @in_simulated_time
-async def test_last_three_deadlocks_count_whenever_they_begin(earlier_s: int, earlier_executions: int) -> None:
+async def test_frequent_deadlocks_count_whenever_they_begin(earlier_s: int, earlier_executions: int) -> None:
     port = Port()
     (client,) = port.begin(1)
     if earlier_executions:
@@ -521,6 +521,29 @@ async def test_last_three_deadlocks_count_whenever_they_begin(earlier_s: int, ea
     assert port.limits == []
     port.throttle.record_deadlock(client.permit, client.usage, SCAN)
     assert port.events == [(STARTED, "throttle.deadlocks")]
+
+
+@in_simulated_time
+async def test_cluster_among_rare_deadlocks_does_not_serialize_a_query() -> None:
+    port = Port()
+    (client,) = port.begin(1)
+    for executions in (200, 200, 200, 0, 0, 0):
+        port.throttle.record_deadlock(client.permit, client.usage, SCAN)
+        for _ in range(executions):
+            Client(port).begin().end()
+    assert port.events == []
+
+
+@in_simulated_time
+async def test_deadlocks_of_another_login_do_not_hide_a_query() -> None:
+    port = Port()
+    (client,) = port.begin(1)
+    other = SessionUsage(salt=1)
+    for attempt in range(3):
+        for index in range(100):
+            port.throttle.record_deadlock(client.permit, other, b"call raise_%b()" % (b"x" * (100 * attempt + index)))
+        port.throttle.record_deadlock(client.permit, client.usage, SCAN)
+    assert port.limits == [(SCAN_ID, 1, 0)]
 
 
 @in_simulated_time
