@@ -97,7 +97,7 @@ async def test_query_on_probation_is_terminated_and_refused_at_its_memory_limit(
 
     cluster, sql = LocalCluster.open(small), allocate("length", 600)
     query_id, text = fingerprint(sql.encode())
-    key = DcsKeys(cluster.name).quarantined_query(query_id)
+    key = DcsKeys(cluster.name).quarantined_queries + query_id
     query = QuarantinedQuery(
         query_id, text, (1,), QuarantineState.PROBATION, "quarantine.memory", 1, 1, time.time() * 1000
     )

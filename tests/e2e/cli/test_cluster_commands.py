@@ -266,7 +266,7 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
     async def quarantine_query() -> None:
         cluster = LocalCluster.open(running.root)
         try:
-            await cluster.dcs().put(DcsKeys(cluster.name).quarantined_query(query.id), query.to_json())
+            await cluster.dcs().put(DcsKeys(cluster.name).quarantined_queries + query.id, query.to_json())
         finally:
             await cluster.close()
 

@@ -371,7 +371,7 @@ async def test_proxy_user_waits_for_its_creation_and_writes_only_its_own_keys(
         await proxy.put(f"{keys.proxy_events}forged", Event(0, "n2", "node.rejoined", 1, None, {}).to_json())
         assert [event.source for event in await proxy.read_events()] == ["n1", "proxy a:1"]
         await proxy.put(keys.proxy_epoch("a"), b"1", await proxy.grant_lease(60))
-        assert await proxy.compare_and_swap(keys.quarantined_query("a"), b"1", 0)
+        assert await proxy.compare_and_swap(keys.quarantined_queries + "a", b"1", 0)
 
         lease = await agent.grant_lease(60)
         await agent.put(keys.node("n1"), b"1", lease)

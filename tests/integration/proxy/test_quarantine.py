@@ -50,7 +50,7 @@ def entries(cluster: Cluster) -> dict[str, QuarantineStatus]:
 
 
 async def record(cluster: Cluster) -> QuarantinedQuery | None:
-    entry = await cluster.dcs.get(KEYS.quarantined_query(ID))
+    entry = await cluster.dcs.get(KEYS.quarantined_queries + ID)
     return None if entry is None else QuarantinedQuery.from_json(entry.value)
 
 
@@ -66,7 +66,7 @@ async def add_to_quarantine(
     quarantined = QuarantinedQuery(
         key, "select …", (1,), state, "quarantine.crashed", sessions, 1, 4e12, memory_bytes=memory_bytes
     )
-    await cluster.dcs.put(KEYS.quarantined_query(key), quarantined.to_json())
+    await cluster.dcs.put(KEYS.quarantined_queries + key, quarantined.to_json())
     await until(lambda: (key in entries(cluster)) is quarantined.is_restricted)
     return quarantined
 
@@ -173,7 +173,7 @@ async def test_second_crash_during_probation_bans_query(pair: Pair) -> None:
     )
     assert count == 0
     await cluster.dcs.put(
-        KEYS.quarantined_query(ID), apply_operator_decision(known, QuarantineDecision.RELEASE, 5e12).to_json()
+        KEYS.quarantined_queries + ID, apply_operator_decision(known, QuarantineDecision.RELEASE, 5e12).to_json()
     )
     await until(lambda: ID not in entries(cluster))
     await client.execute(QUICK)
@@ -364,7 +364,7 @@ async def test_policy_can_disable_quarantine(pair: Pair) -> None:
     await cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"quarantine": "off"}).to_json())
     await until(lambda: pair.proxy.routing.policy.quarantine.value == "off")
     quarantined = QuarantinedQuery(ID, "select …", (1,), QuarantineState.REFUSED, "quarantine.repeat-crash", 1, 1, 4e12)
-    await cluster.dcs.put(KEYS.quarantined_query(ID), quarantined.to_json())
+    await cluster.dcs.put(KEYS.quarantined_queries + ID, quarantined.to_json())
     client = await cluster.connect()
     await client.execute(QUICK)
     running = asyncio.create_task(client.execute(CRASH_QUERY))
@@ -380,10 +380,10 @@ async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cl
     await cluster.serve(shared_primary, 1)
     await cluster.start()
     kept = apply_operator_decision(await add_to_quarantine(cluster, sql=LONG), QuarantineDecision.KEEP, 0)
-    await cluster.dcs.put(KEYS.quarantined_query(kept.id), kept.to_json())
+    await cluster.dcs.put(KEYS.quarantined_queries + kept.id, kept.to_json())
     recent = await add_to_quarantine(cluster, sql=NORMAL)
     banned = await add_to_quarantine(cluster, QuarantineState.REFUSED)
-    await cluster.dcs.put(KEYS.quarantined_query(ID), replace(banned, at_ms=0).to_json())
+    await cluster.dcs.put(KEYS.quarantined_queries + ID, replace(banned, at_ms=0).to_json())
     (released,) = await cluster.wait_for_events("quarantine.released")
     assert (released.rule, released.detail["query"]) == ("quarantine.expired", ID)
     assert set(entries(cluster)) == {kept.id, recent.id}
@@ -411,7 +411,7 @@ async def test_statement_running_during_an_unrelated_crash_is_neither_quarantine
 
 async def test_quarantine_applies_to_both_ports(pair: Pair) -> None:
     cluster = pair.cluster
-    await cluster.dcs.put(KEYS.quarantined_query("x"), b"{}")  # a malformed record is ignored
+    await cluster.dcs.put(KEYS.quarantined_queries + "x", b"{}")  # a malformed record is ignored
     await add_to_quarantine(cluster)
     writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True, options=SURVIVABLE)
     await wait_for_standby_read(pair, writer)

@@ -271,7 +271,7 @@ async def test_query_on_probation_runs_in_one_worker_at_a_time(service: ProxySer
     sql = "select pg_advisory_xact_lock_shared(7)"
     query = fingerprint(sql.encode())
     record = QuarantinedQuery(query.id, query.text, (1,), QuarantineState.PROBATION, "", 50, 1, 1000 * time.time())
-    await service.cluster.dcs.put(KEYS.quarantined_query(query.id), record.to_json())
+    await service.cluster.dcs.put(KEYS.quarantined_queries + query.id, record.to_json())
     await service.start()
     blocker, *clients = [await service.connect(number) for number in (1, 1, 2)]
     await blocker.execute("select pg_advisory_lock(7)")

@@ -716,7 +716,7 @@ async def test_review_changes_the_record_of_every_sidecar_and_fails_if_one_remai
     query = QuarantinedQuery("q", "SELECT", (3, 4, 5), QuarantineState.REFUSED, "rule", 1, 1, 0)
     for name in ("a", "b@q", "c@q", "q"):
         value = b"{" if (name, fault) == ("b@q", "unreadable") else query.to_json()
-        await control._dcs.put(KEYS.quarantined_query(name), value)
+        await control._dcs.put(KEYS.quarantined_queries + name, value)
     if fault == "conflict":
         control._dcs.compare_and_swap = returning(lambda *_: None)
     ok, _ = await control.review_quarantined_query({"query": "q", "decision": "release"})

@@ -27,13 +27,13 @@ async def test_quarantine_applies_only_to_its_instances_and_lifts_no_ban(scope: 
     dcs = MemoryDcs("main")
     records = QuarantineRecords(dcs, KEYS, Timeouts(), scope)
     quarantine = Quarantine()
-    own_key = KEYS.quarantined_query("app@q")
+    own_key = KEYS.quarantined_queries + "app@q"
     await dcs.put(own_key, QUERY.to_json())
     records.apply_dcs_change(WatchResync(await dcs.list(KEYS.prefix)), quarantine)
     assert [entry["state"] for entry in quarantine.status()] == states
 
     ban = replace(QUERY, state=QuarantineState.REFUSED, rule="quarantine.operator", at_ms=1.0)
-    records.apply_dcs_change(KeyPut(DcsEntry(KEYS.quarantined_query("q"), ban.to_json(), 5)), quarantine)
+    records.apply_dcs_change(KeyPut(DcsEntry(KEYS.quarantined_queries + "q", ban.to_json(), 5)), quarantine)
     for change in (KeyPut(DcsEntry(own_key, QUERY.to_json(), 6)), KeyDeleted(own_key, 7)):
         records.apply_dcs_change(change, quarantine)
         assert [entry["state"] for entry in quarantine.status()] == ["refused"]
@@ -41,19 +41,19 @@ async def test_quarantine_applies_only_to_its_instances_and_lifts_no_ban(scope: 
 
 async def test_unreadable_record_of_a_sidecar_does_not_prevent_a_release() -> None:
     dcs = MemoryDcs("main")
-    await dcs.put(KEYS.quarantined_query("app@q"), b"{")
-    await dcs.put(KEYS.quarantined_query("q"), QUERY.to_json())
+    await dcs.put(KEYS.quarantined_queries + "app@q", b"{")
+    await dcs.put(KEYS.quarantined_queries + "q", QUERY.to_json())
     done, message = await stale_control(dcs, "n1").review_quarantined_query({"query": "q", "decision": "release"})
     assert not done
     assert "cannot be read" in message
-    entry = await dcs.get(KEYS.quarantined_query("q"))
+    entry = await dcs.get(KEYS.quarantined_queries + "q")
     assert entry is not None
     assert QuarantinedQuery.from_json(entry.value).state is QuarantineState.RELEASED
 
 
 def test_permanent_record_of_a_sidecar_is_not_backed_up() -> None:
     ban = replace(QUERY, state=QuarantineState.REFUSED, rule="quarantine.operator").to_json()
-    assert [_select_value(KEYS, KEYS.quarantined_query(name), ban) for name in ("q", "app@q")] == [ban, None]
+    assert [_select_value(KEYS, KEYS.quarantined_queries + name, ban) for name in ("q", "app@q")] == [ban, None]
 
 
 async def test_hold_is_answered_only_for_the_sidecar_itself() -> None:

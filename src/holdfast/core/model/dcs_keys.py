@@ -126,9 +126,6 @@ class DcsKeys:
             return f"{self.all_hold_acknowledgements}{proxy}/{lease_id:x}"
         return self.hold_acknowledgements(lease_id) + proxy
 
-    def quarantined_query(self, fingerprint: str) -> str:
-        return f"{self.quarantined_queries}{fingerprint}"
-
     def network_fence(self, name: str) -> str:
         return f"{self.network_fences}{name}"
 

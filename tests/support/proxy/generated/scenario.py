@@ -138,7 +138,7 @@ class Scenario:
             record = QuarantinedQuery(
                 query.id, query.text, (1,), QuarantineState.PROBATION, "", 1, 1, time.time() * 1000
             )
-            await self.dcs.put(KEYS.quarantined_query(query.id), record.to_json())
+            await self.dcs.put(KEYS.quarantined_queries + query.id, record.to_json())
         self.proxy = Proxy(settings, self.dcs, _USERS)
         if random.random() < 0.8:
             self._make_statements_frequent()

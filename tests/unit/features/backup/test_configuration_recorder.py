@@ -43,7 +43,7 @@ async def test_primary_stores_one_version_for_each_lasting_change_and_each_epoch
         assert await put(KEYS.policy, b"{}") == 0
         cluster.leader = "n1"
         cluster.primary.instance.configuration.node_parameters = {"geqo": "off"}
-        assert await put(KEYS.quarantined_query("1"), b"damaged") == 1
+        assert await put(KEYS.quarantined_queries + "1", b"damaged") == 1
         (version,) = await list_versions(simulation.repository)
         assert (version.timeline, version.lsn, version.at_ms) == (3, at(10), 1000 * (START_S + 2))
         assert (await simulation.repository.read_retention()).days == cluster.policy.backup_retention_days

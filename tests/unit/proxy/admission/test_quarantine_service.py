@@ -302,7 +302,7 @@ async def test_change_is_retried_only_while_the_dcs_is_unavailable(
             raise error("injected")
         return await get(key)
 
-    await dcs.put(KEYS.quarantined_query("old"), QUERY.to_json())
+    await dcs.put(KEYS.quarantined_queries + "old", QUERY.to_json())
     monkeypatch.setattr(dcs, "get", fail_once)
     for key in "ab":
         records.update(key, lambda _: QUERY)
@@ -311,7 +311,7 @@ async def test_change_is_retried_only_while_the_dcs_is_unavailable(
     async with running(records.run()):
         await asyncio.sleep(1)
     assert [entry.key for entry in (await dcs.list(KEYS.quarantined_queries)).entries] == [
-        KEYS.quarantined_query(key) for key in stored
+        KEYS.quarantined_queries + key for key in stored
     ]
     assert times_s[1] == (0.25 if error is DcsUnavailableError else 0)
 
@@ -320,7 +320,7 @@ async def test_change_is_retried_only_while_the_dcs_is_unavailable(
 async def test_unwritten_change_survives_a_resynchronization() -> None:
     dcs, queries = MemoryDcs("main"), Port().quarantine
     records = QuarantineRecords(dcs, KEYS, Timeouts())
-    await dcs.put(KEYS.quarantined_query("other"), replace(BANNED, id="other").to_json())
+    await dcs.put(KEYS.quarantined_queries + "other", replace(BANNED, id="other").to_json())
     records.update(ID, lambda _: QUERY)
     records.apply_dcs_change(WatchResync(await dcs.list(KEYS.prefix)), queries)
     assert {entry["id"]: entry["state"] for entry in queries.status()} == {ID: "probation", "other": "refused"}

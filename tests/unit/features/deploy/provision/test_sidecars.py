@@ -62,7 +62,7 @@ def test_agents_follow_the_roles_and_a_removed_token_never_returns(tmp_path: Pat
     assert tokens.list_roles("Bearer other") == set()
     keys = DcsKeys("main")
     records = [("q", "other"), ("app1@q", "app"), ("app1@q", "other"), ("removed@q", "app")]
-    rights = [tokens.may_restrict(keys, keys.quarantined_query(name), role) for name, role in records]
+    rights = [tokens.may_restrict(keys, keys.quarantined_queries + name, role) for name, role in records]
     assert rights == [True, True, False, False]
     run_init(directory, hosts=NODES | {"app1": HOSTS["app1"] | {"roles": ["a", "b"]}})
     assert tokens.list_roles(authorization) == {"a", "b"}
