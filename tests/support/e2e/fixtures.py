@@ -2,9 +2,10 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import next_window
 from tests.support.tiers import runs_full_tier
 from tools.launcher.building import build, has_compiler
+from tools.launcher.environment import LauncherError
 
 TIMEOUT_S = 120.0
 
@@ -32,8 +34,26 @@ TIMEOUT_S = 120.0
 @pytest.fixture(scope="session", autouse=True)
 def compiled_proxy(pytestconfig: pytest.Config) -> None:
     """Compile the proxy for the full tier. The quick tier and single tests use a cached build, or the sources."""
-    if runs_full_tier(pytestconfig) and has_compiler():
-        build(sys.prefix)
+    if (error := _compile_proxy(pytestconfig)) is not None:
+        raise error
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Do the work of `compiled_proxy` before the first test's timeout begins, which it would use up on a slow host."""
+    if "compiled_proxy" in getattr(item, "fixturenames", ()):
+        _compile_proxy(item.config)
+    return (yield)
+
+
+@functools.cache
+def _compile_proxy(config: pytest.Config) -> LauncherError | None:
+    try:
+        if runs_full_tier(config) and has_compiler():
+            build(sys.prefix)
+    except LauncherError as error:
+        return error
+    return None
 
 
 @pytest.fixture(scope="module", params=oldest_and_newest(), ids=version_id)
