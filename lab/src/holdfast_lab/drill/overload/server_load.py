@@ -19,15 +19,13 @@ TRANSIT_MS = 250
 """Allowance for the time from the proxy's admission to the start of the transaction on a saturated server."""
 _LOGIN_PATTERN = "begin %isolation level read committed; %"
 """The proxy's queries on a new connection, which precede admission."""
-_OWN_PATTERN = "%/* holdfast */%"
 # On a saturated server, now() can be much earlier than the moment at which the activity is read.
 _ACTIVITY_QUERY = f"""
 SELECT count(*) FILTER (WHERE runs),
-       count(*) FILTER (WHERE runs AND (is_own OR age > interval '{LONG_RUNNING_MS - TRANSIT_MS} ms')),
+       count(*) FILTER (WHERE runs AND age > interval '{LONG_RUNNING_MS - TRANSIT_MS} ms'),
        count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
   FROM pg_stat_activity,
        LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query NOT LIKE %s AS runs,
-                       query LIKE %s AS is_own,
                        clock_timestamp() - least(xact_start, query_start) AS age) AS r
  WHERE backend_type = 'client backend'
 """
@@ -45,10 +43,7 @@ class ServerLoadSample(NamedTuple):
     active: int
     """Running statements of the drill's client groups, including the proxy's catalog checks for them."""
     possibly_long: int
-    """Those of `active` that the concurrency limiter may count as long-running.
-
-    These are old transactions, and the proxy's catalog checks, whose age does not show that of their permit.
-    """
+    """Those of `active` whose transaction is so old that the concurrency limiter may count it separately."""
     connections: int
     max_connections: int
     """Connection limit for roles other than superusers."""
@@ -91,7 +86,7 @@ async def sample_server_load(
                 )
                 async with connection:
                     while True:
-                        parameters = (list(application_names), _LOGIN_PATTERN, _OWN_PATTERN)
+                        parameters = (list(application_names), _LOGIN_PATTERN)
                         rows = await (await connection.execute(_ACTIVITY_QUERY, parameters, prepare=True)).fetchall()
                         samples.append(ServerLoadSample(time.time() * 1000, node, *rows[0]))
                         await asyncio.sleep(interval_s)
