@@ -18,6 +18,8 @@ GROWTH_WINDOW_MS: Final = 2000
 """A backend is growing if it gained `GROWTH_BYTES` within this time."""
 EXIT_WINDOW_MS: Final = 500
 """A backend that disappeared this shortly before the postmaster is considered to have died with it."""
+REACTION_MS: Final = 5000
+"""Time that the agent of a saturated host may need to notice a large backend and terminate it."""
 
 # LogChildExit() in postmaster.c. PostgreSQL 18 says "client backend" instead of "server process".
 _CHILD_EXIT: Final = re.compile(
@@ -62,6 +64,7 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
 @dataclass(slots=True)
 class _MemoryUsage:
     size_bytes: int
+    large_since_ms: float
     grew_ms: float
     released_ms: float | None = None
 
@@ -85,7 +88,7 @@ class MemoryHistory:
         for pid, size_bytes in sizes_bytes.items():
             previous = self._large.get(pid)
             if size_bytes >= (LARGE_BYTES if previous is None else previous.size_bytes + GROWTH_BYTES):
-                self._large[pid] = _MemoryUsage(size_bytes, now_ms)
+                self._large[pid] = _MemoryUsage(size_bytes, previous.large_since_ms if previous else now_ms, now_ms)
 
     def find_responsible(self, crashed_ms: float, *, out_of_memory: bool) -> BackendEvidence | None:
         """Return the largest backend if its memory use explains a crash at ``crashed_ms``.
@@ -108,7 +111,9 @@ class MemoryHistory:
         detail = f"backend {pid} used {usage.size_bytes // MIB} MiB of private memory {context}"
         # If many executions exhausted the memory together, one of them alone is harmless.
         together = [u for u in alive.values() if u is usage or crashed_ms - u.grew_ms <= GROWTH_WINDOW_MS]
-        return BackendEvidence(pid, "quarantine.memory", detail, memory_bytes=sum(u.size_bytes for u in together))
+        total_bytes = sum(u.size_bytes for u in together)
+        is_sudden = 2 * usage.size_bytes > total_bytes and crashed_ms - usage.large_since_ms < REACTION_MS
+        return BackendEvidence(pid, "quarantine.memory", detail, memory_bytes=total_bytes, is_sudden=is_sudden)
 
 
 def combine_evidence(logged: BackendEvidence | None, by_memory: BackendEvidence | None) -> BackendEvidence | None:
@@ -117,4 +122,4 @@ def combine_evidence(logged: BackendEvidence | None, by_memory: BackendEvidence 
         return logged or by_memory
     is_largest = logged.pid == by_memory.pid
     is_killed = logged.detail.endswith("signal 9")
-    return replace(logged, memory_bytes=by_memory.memory_bytes) if is_largest and is_killed else logged
+    return replace(by_memory, rule=logged.rule, detail=logged.detail) if is_largest and is_killed else logged

@@ -125,6 +125,22 @@ def test_growth_counts_up_to_the_limits_of_size_and_time(
     assert combine_evidence(None, backend) is backend
 
 
+@pytest.mark.parametrize(
+    ("duration_ms", "other_mib", "is_sudden"), [(4999, 0, True), (5000, 0, False), (100, 299, True), (100, 300, False)]
+)
+def test_crash_is_sudden_if_one_backend_exhausted_the_memory_before_an_agent_could_react(
+    duration_ms: int, other_mib: int, is_sudden: bool
+) -> None:
+    history = MemoryHistory()
+    history.record({7: 64 * MIB}, 10_000)
+    history.record({7: 300 * MIB, 8: other_mib * MIB}, 10_000 + duration_ms)
+    by_memory = history.find_responsible(10_000 + duration_ms, out_of_memory=True)
+    for line, expected in (("", is_sudden), (KILLED, is_sudden), (SEGFAULT, False)):
+        combined = combine_evidence(find_crashed_backend(POSTMASTER + line + SHUTDOWN, 100), by_memory)
+        assert combined is not None
+        assert combined.is_sudden is expected
+
+
 class Host:
     """A host with 1000 MiB whose backend 7 has a parallel worker, each of 100 MiB. Each round takes 0.25 s."""
 

@@ -18,6 +18,8 @@ class BackendEvidence:
     """Ignored. Version 0.3.0 reports the statement of a crashed parallel worker here."""
     memory_bytes: int | None = None
     """If memory caused the crash, the private memory of this backend and of the others that were still growing."""
+    is_sudden: bool = False
+    """Whether this backend alone exhausted the memory, too fast for an agent to terminate another execution."""
 
 
 @dataclass(frozen=True, slots=True)

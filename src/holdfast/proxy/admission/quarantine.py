@@ -119,14 +119,12 @@ class Quarantine(OptionalFeature):
         admission: Admission | None = None,
         publish_change: PublishChange = lambda key, change: None,
         record_event: RecordQuarantineEvent = lambda kind, epoch, rule, detail: None,
-        has_primary: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the quarantine. ``admission`` is the read-write port's; ``publish_change`` informs other proxies."""
         super().__init__()
         self._admission = admission or Admission()
         self._publish_change = publish_change
         self._record_event = record_event
-        self._has_primary = has_primary
         self._policy: Policy = DEFAULT_POLICY
         self._queries: dict[str, QuarantinedQuery] = {}
         self._entries: dict[str, _QuarantineEntry] = {}
@@ -176,7 +174,7 @@ class Quarantine(OptionalFeature):
                     existing.probation.share = 0
                     existing.probation.sessions *= self._admission.group.count  # only one worker has counted them
                     self._admission.group.needs_share.set()
-                if query.memory_bytes:  # just after a promotion, the agent may be too busy to enforce the limit in time
+                if query.memory_bytes:  # the agents must receive the record before they can enforce its limit
                     existing.probation.suspend(clock_ms())
             existing.query = query
             self._admit_waiters(existing)
@@ -356,13 +354,12 @@ class Quarantine(OptionalFeature):
         if not has_data_statement(statement.sql):
             return  # restricting COMMIT would stop every transaction
         query_fingerprint = fingerprint(statement.sql)
+        is_refused = self._policy.quarantine is QuarantineMode.REFUSED or report.backend.is_sudden
         new = QuarantinedQuery(
             id=query_fingerprint.id,
             text=query_fingerprint.text,
             epochs=(statement.target.epoch,),
-            state=QuarantineState.REFUSED
-            if self._policy.quarantine is QuarantineMode.REFUSED
-            else QuarantineState.PROBATION,
+            state=QuarantineState.REFUSED if is_refused else QuarantineState.PROBATION,
             rule=report.backend.rule,
             sessions=sum(
                 n for sql, n in texts.most_common(FINGERPRINTS_MAX) if fingerprint(sql).id == query_fingerprint.id
@@ -408,8 +405,6 @@ class Quarantine(OptionalFeature):
                 node: unmatched for node, unmatched in self._unmatched_reports.items() if unmatched[1] >= oldest_ms
             }
             for entry in self._entries.values():
-                if entry.query.memory_bytes and not self._has_primary():  # a slow failover must not use up the delay
-                    entry.probation.extend_suspension(clock_ms())
                 entry.probation.resume_if_due(clock_ms())
                 self._admit_waiters(entry)
             for query in list(self._queries.values()):

@@ -90,6 +90,16 @@ async def test_crash_is_recorded_with_the_sessions_that_ran_the_query_on_that_no
     assert port.request() == REFUSED
 
 
+@pytest.mark.parametrize(("is_sudden", "response"), [(True, REFUSED), (False, BUSY)])
+@in_simulated_time
+async def test_sudden_exhaustion_of_the_memory_gets_no_probation(is_sudden: bool, response: str) -> None:
+    port = Port()
+    port.lose(7)
+    evidence = BackendEvidence(7, "quarantine.memory", "", memory_bytes=1 << 30, is_sudden=is_sudden)
+    port.quarantine.on_crash_report(replace(REPORT, backend=evidence))
+    assert port.request(may_wait=False) == response
+
+
 @in_simulated_time
 async def test_long_and_rare_statement_is_recognized(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quarantine, "FINGERPRINTS_MAX", 1)
