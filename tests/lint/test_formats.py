@@ -26,6 +26,7 @@ REVIEWED: dict[str, str] = {
     **{f"agent GET /statements{part}": "The same." for part in ("", " response", "?ids", "?limit", "?order")},
     "RoleLookup.login_version": "It is optional in 0.3.0, whose proxy reuses no connection without it.",
     "CatalogVersion.history": "The same.",
+    "Declaration.certificates.validity_days": "The bound admits every value of 0.3.0, whose minimum is 1.",
     "ImportState": "Only the import read it. Its procedure is still listed, with a hint.",
     "HoldRequest.replay_pids": "A proxy that ignores it awaits every transaction, as in 0.3.0.",
     "HoldAcknowledgement.replayable_pids": "It is empty unless the request has replay_pids.",

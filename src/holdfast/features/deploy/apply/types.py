@@ -108,7 +108,7 @@ class DeclaredCertificates(DynamicSettings):
 
     directory: Path | None = None
     """The certificates from another CA."""
-    validity_days: Annotated[int | float, Field(gt=0, le=825)] | None = None
+    validity_days: Annotated[int, Field(gt=0, le=825)] | Annotated[float, Field(gt=0, le=825)] | None = None
     """The validity of those from the private CA. A change renews them all."""
 
 
