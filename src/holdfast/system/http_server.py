@@ -432,4 +432,8 @@ def _unauthorized(needs_certificate: bool = False) -> web.Response:
     message = "the cluster's token is missing or wrong: send it as `Authorization: Bearer TOKEN`"
     if needs_certificate:
         message = "a client certificate is required: present one that is signed by a CA in the server's tls.ca_file"
-    return web.json_response({"ok": False, "message": message}, status=401, headers={"WWW-Authenticate": "Bearer"})
+    return web.json_response(
+        {"ok": False, "message": message, "needs_certificate": needs_certificate},
+        status=401,
+        headers={"WWW-Authenticate": "Bearer"},
+    )

@@ -53,7 +53,7 @@ async def find_refusals(home: ClusterClient, state: ClusterState, standby: Clust
         if version := response.status.get("version"):
             versions[f"proxy {response.proxy.name}"] = version
         for finding in parse_findings(response.status):
-            if "proxy.agent_token_file" in str(finding):  # the proxy needs it to read the quorum LSN
+            if finding.code == "agent_token_invalid":  # the proxy needs it to read the quorum LSN
                 yield f"proxy {response.proxy.name} cannot relay replication: {finding}"
     if len(set(versions.values())) > 1:  # a version without regions could no longer read the cluster state
         listed = ", ".join(f"{name}: {version}" for name, version in versions.items())

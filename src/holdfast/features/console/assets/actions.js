@@ -10,7 +10,7 @@ const SUCCESS_SHOWN_MS = 30_000;
 const ACTIONS = {
   approve: {
     label: "Approve failover",
-    isOffered: (s) => s.primary_lost && s.wait_reason?.includes("`holdfast failover approve`"),
+    isOffered: (s) => s.primary_lost && !s.paused && s.policy.promotion === "approved" && s.nodes.length > 1,
     question: (s) => `Approve the failover from ${s.primary}?`,
     consequence: (s) =>
       `${s.primary} is fenced, and a standby is promoted. This cannot be undone. Commits that no standby has received are lost. Durability is ${s.durability}.`,

@@ -53,9 +53,9 @@ export class Client {
   async signIn() {
     const right = await this.request("/authorize", { body: {} });
     this.isOperator = right.status === 200;
-    const { status, message } = this.isOperator ? right : await this.request("/console/state");
+    const { status, message, needs_certificate } = this.isOperator ? right : await this.request("/console/state");
     if (status === 200) return null;
-    return status && !message.includes("certificate") ? "this is neither the operator token nor the read-only token" : message;
+    return status && !needs_certificate ? "this is neither the operator token nor the read-only token" : message;
   }
 
   /** Update the sections, and move to the next agent if this one fails or has no current view of the cluster. */
