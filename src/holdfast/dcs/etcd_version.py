@@ -25,10 +25,6 @@ def parse_version(text: str) -> EtcdVersion | None:
     return (int(match[1]), int(match[2]), int(match[3])) if match else None
 
 
-def format_version(version: EtcdVersion) -> str:
-    return ".".join(map(str, version))
-
-
 def is_supported(version: EtcdVersion) -> bool:
     return version >= MIN_VERSION
 

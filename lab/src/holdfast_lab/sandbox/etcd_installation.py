@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.dcs.etcd_version import format_version, is_supported, parse_version, survives_kill
+from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
+from holdfast.features.backup.engines.programs import format_release
 
 ENVIRONMENT_VARIABLE = "HOLDFAST_ETCD"
 FETCHED_ETCD_PATH = Path(sys.prefix, "holdfast-programs", "etcd", "bin", "etcd")
@@ -108,8 +109,8 @@ def _probe_executable(path: Path, source: str, os_user: str | None, copy_dir: Pa
     if version is None:
         raise HostEnvironmentError(f"{path} is not etcd (its --version says {output[:60]!r})")
     if not is_supported(version):
-        raise HostEnvironmentError(f"{path} is version {format_version(version)}, too old")
-    return EtcdInstallation(path.absolute(), format_version(version), source)
+        raise HostEnvironmentError(f"{path} is version {format_release(version)}, too old")
+    return EtcdInstallation(path.absolute(), format_release(version), source)
 
 
 def _require_etcd(path: Path) -> None:
