@@ -37,6 +37,8 @@ CRITICAL_APPLICATION: Final = "pay"
 """application_name of the critical clients."""
 
 CAPACITY_S = 4.0
+CAPACITY_ATTEMPTS = 8
+"""The disk can still be busy with the preparation, and a measurement counts only if the server's CPU limited it."""
 BASELINE_S = 10.0
 """Durations of the capacity measurement, and of the baseline measurement before the first trial."""
 LEAD_IN_S = 2.0
@@ -300,17 +302,21 @@ class OverloadMeasurement:
         async with spawn_generator(self.context.cluster.write_dsn, [group], seed=1) as clients:
             clients.start()
             await asyncio.sleep(LEAD_IN_S)  # logins and first executions would understate the capacity
-            idle_s = read_idle_time_s(core)
-            from_ms = _now_ms()
-            await asyncio.sleep(CAPACITY_S)
-            idle_s = read_idle_time_s(core) - idle_s
-            to_ms = _now_ms()
+            for _ in range(CAPACITY_ATTEMPTS):
+                idle_s = read_idle_time_s(core)
+                from_ms = _now_ms()
+                await asyncio.sleep(CAPACITY_S)
+                idle_s = read_idle_time_s(core) - idle_s
+                to_ms = _now_ms()
+                idle_share = 1000 * idle_s / (to_ms - from_ms)
+                if idle_share <= MAX_IDLE_FRACTION or scenario.critical.statement == SALE_SQL:  # waits for row locks
+                    break
+                self._report(f"the server's CPU was idle {idle_share:.0%} of the time")
+            else:
+                raise FaultInjectionError(
+                    f"the server's CPU was idle {idle_share:.0%} of the time, so the server is not the bottleneck"
+                )
             results = (await clients.read_results())[group.name]
-        idle_share = 1000 * idle_s / (to_ms - from_ms)
-        if idle_share > MAX_IDLE_FRACTION and scenario.critical.statement != SALE_SQL:  # sales wait for row locks
-            raise FaultInjectionError(
-                f"the server's CPU was idle {idle_share:.0%} of the time, so the server is not the bottleneck"
-            )
         self.capacity_tps = ClientStats.from_results(results, from_ms, to_ms).tps
         self._report(f"capacity: {self.capacity_tps:.0f} {scenario.unit} per second")
 
