@@ -14,6 +14,7 @@ REVIEWED: dict[str, str] = {
     "agent GET /hot": "An older standby that gets no list of blocks prewarms nothing.",
     "key event_log_prefix": "It was the start of the key events, which is unchanged.",
     "NodeReport.cache": "It is optional in 0.3.0, and this version ignores it.",
+    "CrashReport.backend.fingerprint": "The same.",
     "QuarantinedQuery.logins": "If 0.3.0 ignores or erases it, the query is restricted for all, as in 0.3.0.",
     "Policy.prewarm_max_list_kib": "It has a default in 0.3.0, and this version ignores it.",
     "Policy.prewarm_mib_per_s": "The same.",

@@ -21,7 +21,8 @@ def quarantine() -> None:
 
     A statement is quarantined if its backend crashed the server or used excessive memory at the time of a crash. The
     proxies admit it on probation, one execution at a time, and refuse it after a second crash or if it exceeds its
-    memory limit. Automatic quarantine expires after `quarantine_duration_s`; see also the policy setting `quarantine`.
+    memory limit. One that alone exhausted the memory within seconds is refused at once. Automatic quarantine expires
+    after `quarantine_duration_s`; see also the policy setting `quarantine`.
     """
 
 

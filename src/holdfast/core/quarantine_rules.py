@@ -14,6 +14,7 @@ MIN_MEMORY_LIMIT_BYTES: Final = 32 << 20
 RULES: Final = {
     "quarantine.crashed": "the backend that was executing it crashed the server",
     "quarantine.memory": "the backend that was executing it used excessive memory when the server crashed",
+    "quarantine.memory-sudden": "one execution exhausted the memory too fast for an agent to stop the next in time",
     "quarantine.repeat-crash": "a second crash was attributed to it during probation",
     "quarantine.memory-limit": "during probation, it reached a quarter of the memory use that had crashed a server",
     "quarantine.probation-passed": "it completed normally during probation, first alone and then concurrently",

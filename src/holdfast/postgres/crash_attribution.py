@@ -33,11 +33,14 @@ _STORAGE_PANIC: Final = re.compile(r"PANIC:  (?:\w{5}: )?could not ")
 _POSTMASTER_SURVIVED: Final = re.compile("shutting down because|abnormal database system shutdown")
 
 
-def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | None:
+def find_crashed_backend(
+    log: str, postmaster_pid: int, by_memory: BackendEvidence | None = None
+) -> BackendEvidence | None:
     """Return the backend whose death the postmaster logged as the cause of the crash, if any.
 
     ``log`` is the end of the log of a server that has crashed, written with ``lc_messages = C``. The postmaster reports
-    only the first process that fails. A client can add a report, so several mean nothing.
+    only the first process that fails. A client can add a report, so several mean nothing. The result includes the
+    memory use in ``by_memory`` if SIGKILL, as from the OOM killer, ended that same backend.
 
     The report of a parallel worker names no session, and its statement may imitate that of another role.
     """
@@ -58,7 +61,10 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
         return None  # a full or failed disk aborts the next backend that writes
     if match["signal"] == "9" and not _POSTMASTER_SURVIVED.search(log, match.end()):
         return None  # the whole server was killed, and this backend happened to be first
-    return BackendEvidence(int(match["pid"]), "quarantine.crashed", f"backend {match['pid']} {match['how']}")
+    logged = BackendEvidence(int(match["pid"]), "quarantine.crashed", f"backend {match['pid']} {match['how']}")
+    if match["signal"] == "9" and by_memory is not None and by_memory.pid == logged.pid:
+        return replace(by_memory, rule=logged.rule, detail=logged.detail)
+    return logged
 
 
 @dataclass(slots=True)
@@ -66,6 +72,8 @@ class _MemoryUsage:
     size_bytes: int
     large_since_ms: float
     grew_ms: float
+    others_bytes: int
+    """Private memory of all other backends when this one last grew."""
     released_ms: float | None = None
 
 
@@ -85,10 +93,12 @@ class MemoryHistory:
                 usage.released_ms = now_ms if is_small else None
             elif not is_small or now_ms - usage.released_ms > EXIT_WINDOW_MS:
                 self._survived_bytes = max(self._survived_bytes, self._large.pop(pid).size_bytes)
+        total_bytes = sum(sizes_bytes.values())
         for pid, size_bytes in sizes_bytes.items():
             previous = self._large.get(pid)
             if size_bytes >= (LARGE_BYTES if previous is None else previous.size_bytes + GROWTH_BYTES):
-                self._large[pid] = _MemoryUsage(size_bytes, previous.large_since_ms if previous else now_ms, now_ms)
+                large_since_ms = now_ms if previous is None else previous.large_since_ms
+                self._large[pid] = _MemoryUsage(size_bytes, large_since_ms, now_ms, total_bytes - size_bytes)
 
     def find_responsible(self, crashed_ms: float, *, out_of_memory: bool) -> BackendEvidence | None:
         """Return the largest backend if its memory use explains a crash at ``crashed_ms``.
@@ -111,15 +121,6 @@ class MemoryHistory:
         detail = f"backend {pid} used {usage.size_bytes // MIB} MiB of private memory {context}"
         # If many executions exhausted the memory together, one of them alone is harmless.
         together = [u for u in alive.values() if u is usage or crashed_ms - u.grew_ms <= GROWTH_WINDOW_MS]
-        total_bytes = sum(u.size_bytes for u in together)
-        is_sudden = 2 * usage.size_bytes > total_bytes and crashed_ms - usage.large_since_ms < REACTION_MS
-        return BackendEvidence(pid, "quarantine.memory", detail, memory_bytes=total_bytes, is_sudden=is_sudden)
-
-
-def combine_evidence(logged: BackendEvidence | None, by_memory: BackendEvidence | None) -> BackendEvidence | None:
-    """Return the logged evidence if there is any, with the memory use if the OOM killer ended the largest backend."""
-    if logged is None or by_memory is None:
-        return logged or by_memory
-    is_largest = logged.pid == by_memory.pid
-    is_killed = logged.detail.endswith("signal 9")
-    return replace(by_memory, rule=logged.rule, detail=logged.detail) if is_largest and is_killed else logged
+        # Another user could have filled the memory with many small backends.
+        is_sudden = usage.size_bytes > usage.others_bytes and crashed_ms - usage.large_since_ms < REACTION_MS
+        return BackendEvidence(pid, "quarantine.memory", detail, sum(u.size_bytes for u in together), is_sudden)

@@ -21,7 +21,6 @@ from holdfast.core.quarantine_rules import MIN_MEMORY_LIMIT_BYTES
 from holdfast.postgres.crash_attribution import (
     GROWTH_BYTES,
     MemoryHistory,
-    combine_evidence,
     find_crashed_backend,
 )
 from holdfast.postgres.instance import Instance
@@ -88,7 +87,7 @@ class CrashMonitor:
         if postmaster.was_killed:  # no backend's exit has ended it, whatever the log says
             return by_memory
         await schedule.delay(LOG_FLUSH_S)
-        return combine_evidence(find_crashed_backend(await self._read_log(log), postmaster.pid), by_memory)
+        return find_crashed_backend(await self._read_log(log), postmaster.pid, by_memory) or by_memory
 
     async def _read_log(self, mark: ServerLogCursor | None) -> str:
         with suppress(DiskTimeoutError):

@@ -262,6 +262,7 @@ class Proxy:
             admissions[EndpointKind.WRITE],
             self._quarantine_records.update,
             self._record_quarantine_event,
+            lambda: self.routing.get_primary() is not None,
         )
         self.endpoints = {
             kind: Endpoint(

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast.postgres import crashes
-from holdfast.postgres.crash_attribution import MIB, MemoryHistory, combine_evidence, find_crashed_backend
+from holdfast.postgres.crash_attribution import MIB, MemoryHistory, find_crashed_backend
 
 POSTMASTER = "2026-01-01 10:00:00.000 UTC [100] "
 CLIENT = "2026-01-01 10:00:00.000 UTC [200] app@app "
@@ -92,7 +92,7 @@ def test_memory_of_a_crash_includes_growing_backends_but_not_stable_ones() -> No
     assert by_memory is not None
     assert by_memory.memory_bytes == 500 * MIB
     for line, memory_bytes in ((KILLED, 500 * MIB), (KILLED.replace("PID 7", "PID 9"), None), (SEGFAULT, None)):
-        combined = combine_evidence(find_crashed_backend(POSTMASTER + line + SHUTDOWN, 100), by_memory)
+        combined = find_crashed_backend(POSTMASTER + line + SHUTDOWN, 100, by_memory)
         assert combined is not None
         assert (combined.rule, combined.memory_bytes) == ("quarantine.crashed", memory_bytes)
 
@@ -122,7 +122,6 @@ def test_growth_counts_up_to_the_limits_of_size_and_time(
     backend = history.find_responsible(10_000 + crashed_ms, out_of_memory=False)
     assert (backend and backend.memory_bytes) == (memory_mib and memory_mib * MIB)
     assert backend is None or f" {memory_mib} MiB" in backend.detail
-    assert combine_evidence(None, backend) is backend
 
 
 @pytest.mark.parametrize(
@@ -135,10 +134,20 @@ def test_crash_is_sudden_if_one_backend_exhausted_the_memory_before_an_agent_cou
     history.record({7: 64 * MIB}, 10_000)
     history.record({7: 300 * MIB, 8: other_mib * MIB}, 10_000 + duration_ms)
     by_memory = history.find_responsible(10_000 + duration_ms, out_of_memory=True)
-    for line, expected in (("", is_sudden), (KILLED, is_sudden), (SEGFAULT, False)):
-        combined = combine_evidence(find_crashed_backend(POSTMASTER + line + SHUTDOWN, 100), by_memory)
+    assert by_memory is not None
+    assert by_memory.is_sudden is is_sudden
+    for line, expected in ((KILLED, is_sudden), (SEGFAULT, False)):
+        combined = find_crashed_backend(POSTMASTER + line + SHUTDOWN, 100, by_memory)
         assert combined is not None
         assert combined.is_sudden is expected
+
+
+def test_crash_is_not_sudden_if_small_backends_hold_most_of_the_memory() -> None:
+    history = MemoryHistory()
+    history.record({7: 100 * MIB, 8: 60 * MIB, 9: 60 * MIB}, 0)
+    backend = history.find_responsible(100, out_of_memory=True)
+    assert backend is not None
+    assert (backend.pid, backend.is_sudden) == (7, False)
 
 
 class Host:

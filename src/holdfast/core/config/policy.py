@@ -137,7 +137,7 @@ class Policy(validation.DynamicSettings, Extensible):
     breaker_open_ms: int = Field(200, ge=10, le=60_000)
     """Delay before an open breaker probes the server; doubled after each failure, up to eight times this value."""
     quarantine: QuarantineMode = QuarantineMode.PROBATION
-    """Treatment of a query that crashed a server: run one at a time (`probation`), reject, or ignore."""
+    """Treatment of a query that crashed a server: run one at a time if safe (`probation`), reject, or ignore."""
     quarantine_duration_s: int = Field(3600, ge=1, le=2_592_000)
     """Time after which automatic quarantine expires."""
     stale_cache_mib: int = Field(0, ge=0, le=65_536)

@@ -14,8 +14,6 @@ class BackendEvidence:
     """A key of `holdfast.core.quarantine_rules.RULES`."""
     detail: str
     """The observation, for the operator. It contains no statement text."""
-    fingerprint: str | None = None
-    """Ignored. Version 0.3.0 reports the statement of a crashed parallel worker here."""
     memory_bytes: int | None = None
     """If memory caused the crash, the private memory of this backend and of the others that were still growing."""
     is_sudden: bool = False

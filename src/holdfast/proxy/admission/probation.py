@@ -42,6 +42,10 @@ class Probation:
     def suspend(self, now_ms: float) -> None:
         self.suspended_until_ms = now_ms + SUSPENSION_MS
 
+    def extend_suspension(self, now_ms: float) -> None:
+        if self.suspended_until_ms is not None:
+            self.suspend(now_ms)
+
     def resume_if_due(self, now_ms: float) -> None:
         if self.suspended_until_ms is not None and now_ms >= self.suspended_until_ms:
             self.suspended_until_ms = None

@@ -1,7 +1,7 @@
 """Quarantine of statements that crashed a server, shared by both ports of a proxy.
 
 The proxy remembers the statement of each backend that it loses. When an agent attributes a crash to one of those
-backends, that statement is put on probation. Fingerprints are computed only while a statement is quarantined.
+backends, that statement is put on probation or refused. Fingerprints are computed only while one is quarantined.
 """
 
 from __future__ import annotations
@@ -119,12 +119,14 @@ class Quarantine(OptionalFeature):
         admission: Admission | None = None,
         publish_change: PublishChange = lambda key, change: None,
         record_event: RecordQuarantineEvent = lambda kind, epoch, rule, detail: None,
+        has_primary: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the quarantine. ``admission`` is the read-write port's; ``publish_change`` informs other proxies."""
         super().__init__()
         self._admission = admission or Admission()
         self._publish_change = publish_change
         self._record_event = record_event
+        self._has_primary = has_primary
         self._policy: Policy = DEFAULT_POLICY
         self._queries: dict[str, QuarantinedQuery] = {}
         self._entries: dict[str, _QuarantineEntry] = {}
@@ -150,13 +152,9 @@ class Quarantine(OptionalFeature):
         self._queries = {query.id: query for query in queries}
         self._sync_entries()
 
-    @property
-    def _is_enabled_by_policy(self) -> bool:
-        return self._policy.quarantines_queries
-
     def _sync_entries(self) -> None:
         """Match the entries to the records and the policy, and wake the waiters of released queries."""
-        active = {key: s for key, s in self._queries.items() if s.is_restricted} if self._is_enabled_by_policy else {}
+        active = {key: s for key, s in self._queries.items() if s.is_restricted and self._policy.quarantines_queries}
         for key in self._entries.keys() - active.keys():
             entry = self._entries.pop(key)
             for quarantine_permit in entry.queue:
@@ -174,7 +172,7 @@ class Quarantine(OptionalFeature):
                     existing.probation.share = 0
                     existing.probation.sessions *= self._admission.group.count  # only one worker has counted them
                     self._admission.group.needs_share.set()
-                if query.memory_bytes:  # the agents must receive the record before they can enforce its limit
+                if query.memory_bytes:  # just after a promotion, the agent may be too busy to enforce the limit in time
                     existing.probation.suspend(clock_ms())
             existing.query = query
             self._admit_waiters(existing)
@@ -317,7 +315,7 @@ class Quarantine(OptionalFeature):
         """Remember the statement that backend ``pid`` was executing when its connection was lost."""
         holder: PermitHolder | None = permit.holder
         running = holder.get_running_statement() if holder is not None else None
-        if holder is None or running is None or not self._is_enabled_by_policy:
+        if holder is None or running is None or not self._policy.quarantines_queries:
             return
         login = truncate_name(holder.login.user), truncate_name(holder.login.database)
         # One byte more than a fingerprint reads, so that it still sees that the text was longer.
@@ -360,7 +358,7 @@ class Quarantine(OptionalFeature):
             text=query_fingerprint.text,
             epochs=(statement.target.epoch,),
             state=QuarantineState.REFUSED if is_refused else QuarantineState.PROBATION,
-            rule=report.backend.rule,
+            rule="quarantine.memory-sudden" if report.backend.is_sudden else report.backend.rule,
             sessions=sum(
                 n for sql, n in texts.most_common(FINGERPRINTS_MAX) if fingerprint(sql).id == query_fingerprint.id
             )
@@ -405,6 +403,8 @@ class Quarantine(OptionalFeature):
                 node: unmatched for node, unmatched in self._unmatched_reports.items() if unmatched[1] >= oldest_ms
             }
             for entry in self._entries.values():
+                if entry.query.memory_bytes and not self._has_primary():  # a slow failover must not use up the delay
+                    entry.probation.extend_suspension(clock_ms())
                 entry.probation.resume_if_due(clock_ms())
                 self._admit_waiters(entry)
             for query in list(self._queries.values()):

@@ -98,6 +98,7 @@ async def test_sudden_exhaustion_of_the_memory_gets_no_probation(is_sudden: bool
     evidence = BackendEvidence(7, "quarantine.memory", "", memory_bytes=1 << 30, is_sudden=is_sudden)
     port.quarantine.on_crash_report(replace(REPORT, backend=evidence))
     assert port.request(may_wait=False) == response
+    assert port.events == [("quarantine.added", 4, "quarantine.memory-sudden" if is_sudden else "quarantine.memory")]
 
 
 @in_simulated_time
