@@ -115,6 +115,14 @@ def test_difference_within_noise_does_not_show_a_protection() -> None:
     assert "not do measurably better" in problem
 
 
+@pytest.mark.parametrize(("on", "off", "passes"), [(1, 2, True), (1, 1, False), (2, 3, False)])
+def test_second_failover_of_the_control_alone_shows_a_protection(on: int, off: int, passes: bool) -> None:
+    trial = make_trial(make_results(3000))
+    comparison = make_comparison(replace(trial, failovers=on), replace(trial, failovers=off))
+    comparison = replace(comparison, scenario=replace(comparison.scenario, max_failovers=1))
+    assert (comparison.find_problems() == []) is passes
+
+
 def test_stale_reads_do_not_count_as_throughput() -> None:
     stale = make_trial([*make_results(20, per_s=20), *make_results(20, per_s=20, error=STALE)])
     assert (stale.steady_stats.tps, stale.overall_stats.stale, stale.overall_stats.failed) == (20, 360, 0)

@@ -14,7 +14,7 @@ from holdfast.api.requests import send_request
 from holdfast.cluster.status import read_status
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast_lab.drill.errors import FaultInjectionError
-from holdfast_lab.drill.faults.machines import wait_for_recovery
+from holdfast_lab.drill.faults.machines import wait_for_recovery, wait_for_writes
 from holdfast_lab.drill.load.client_group import (
     REJECTION_CODES,
     ClientGroup,
@@ -199,7 +199,8 @@ class OverloadComparison:
 
     def _compare_with_control(self) -> list[str]:
         off = self.unprotected.overall_stats
-        if off.refused or off.stale:  # the protected trial may have neither
+        has_cascaded = 0 < self.scenario.max_failovers < self.unprotected.failovers
+        if off.refused or off.stale or has_cascaded:  # the protected trial may have none of these
             return []
         throughput, latency = measure_targets(self.scenario, self.protected, self.unprotected)
         compared = [throughput] if self.scenario.is_unannounced else [throughput, latency]
@@ -365,6 +366,8 @@ class OverloadMeasurement:
             if protected:
                 await self._report_throttling()
         await terminate_leftovers(context, names)
+        if scenario.max_failovers:
+            await wait_for_writes(context)  # a crash at the end of the trial counts too
         _check_delivery(groups, other)
         if cancelled := sum(result.error == "57014" for result in chain(*other.values())):
             context.record_problem(f"{cancelled} statements were cancelled, although no client asked for it")
