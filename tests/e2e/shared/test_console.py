@@ -1,6 +1,7 @@
 """The web console in a browser, against a cluster with traffic."""
 
 import re
+from typing import Any
 
 import psycopg
 import pytest
@@ -84,9 +85,10 @@ async def test_console_survives_the_loss_of_its_host_and_switches_over(cluster: 
 
 
 @pytest.mark.extended
-async def test_operator_pauses_resumes_and_approves(policy_cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("change", [{"promotion": "approved"}, {"first_response_disabled": ["primary-outage"]}])
+async def test_operator_pauses_resumes_and_approves(policy_cluster: LocalCluster, change: dict[str, Any]) -> None:
     cluster, old = policy_cluster, await current_leader(policy_cluster)
-    await send_request(cluster, "/policy", {"promotion": "approved"})
+    await send_request(cluster, "/policy", change)
     async with traffic(cluster), open_console(cluster, old) as console:
         page = console.page
         await console.sign_in(cluster.layout.read_secret("api-token"))

@@ -7,10 +7,15 @@ const SWITCHOVER_TIMEOUT_MS = 30_000;
 const DRY_RUN_INTERVAL_MS = 2000;
 const SUCCESS_SHOWN_MS = 30_000;
 
+/** The condition of `Policy.needs_approval`. */
+function needsApproval(policy) {
+  return policy.promotion === "approved" || policy.first_response_disabled?.includes("primary-outage");
+}
+
 const ACTIONS = {
   approve: {
     label: "Approve failover",
-    isOffered: (s) => s.primary_lost && !s.paused && s.policy.promotion === "approved" && s.nodes.length > 1,
+    isOffered: (s) => s.primary_lost && !s.paused && needsApproval(s.policy) && s.nodes.length > 1,
     question: (s) => `Approve the failover from ${s.primary}?`,
     consequence: (s) =>
       `${s.primary} is fenced, and a standby is promoted. This cannot be undone. Commits that no standby has received are lost. Durability is ${s.durability}.`,
