@@ -72,8 +72,6 @@ class _MemoryUsage:
     size_bytes: int
     large_since_ms: float
     grew_ms: float
-    others_bytes: int
-    """Private memory of all other backends when this one last grew."""
     released_ms: float | None = None
 
 
@@ -84,6 +82,8 @@ class MemoryHistory:
         self._large: dict[int, _MemoryUsage] = {}
         self._survived_bytes = 0
         """The most that a backend has used and released without a crash."""
+        self._peak_total_bytes = 0
+        """The most that all backends have used together."""
 
     def record(self, sizes_bytes: Mapping[int, int], now_ms: float) -> None:
         """Add a sample of all backends, keyed by process ID."""
@@ -93,12 +93,12 @@ class MemoryHistory:
                 usage.released_ms = now_ms if is_small else None
             elif not is_small or now_ms - usage.released_ms > EXIT_WINDOW_MS:
                 self._survived_bytes = max(self._survived_bytes, self._large.pop(pid).size_bytes)
-        total_bytes = sum(sizes_bytes.values())
+        self._peak_total_bytes = max(self._peak_total_bytes, sum(sizes_bytes.values()))
         for pid, size_bytes in sizes_bytes.items():
             previous = self._large.get(pid)
             if size_bytes >= (LARGE_BYTES if previous is None else previous.size_bytes + GROWTH_BYTES):
                 large_since_ms = now_ms if previous is None else previous.large_since_ms
-                self._large[pid] = _MemoryUsage(size_bytes, large_since_ms, now_ms, total_bytes - size_bytes)
+                self._large[pid] = _MemoryUsage(size_bytes, large_since_ms, now_ms)
 
     def find_responsible(self, crashed_ms: float, *, out_of_memory: bool) -> BackendEvidence | None:
         """Return the largest backend if its memory use explains a crash at ``crashed_ms``.
@@ -122,5 +122,5 @@ class MemoryHistory:
         # If many executions exhausted the memory together, one of them alone is harmless.
         together = [u for u in alive.values() if u is usage or crashed_ms - u.grew_ms <= GROWTH_WINDOW_MS]
         # Another user could have filled the memory with many small backends.
-        is_sudden = usage.size_bytes > usage.others_bytes and crashed_ms - usage.large_since_ms < REACTION_MS
+        is_sudden = 2 * usage.size_bytes > self._peak_total_bytes and crashed_ms - usage.large_since_ms < REACTION_MS
         return BackendEvidence(pid, "quarantine.memory", detail, sum(u.size_bytes for u in together), is_sudden)

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -87,7 +88,9 @@ class CrashMonitor:
         if postmaster.was_killed:  # no backend's exit has ended it, whatever the log says
             return by_memory
         await schedule.delay(LOG_FLUSH_S)
-        return find_crashed_backend(await self._read_log(log), postmaster.pid, by_memory) or by_memory
+        logged = find_crashed_backend(await self._read_log(log), postmaster.pid, by_memory)
+        # Without a kill, nothing shows that the growth has exhausted the memory.
+        return logged or (by_memory and replace(by_memory, is_sudden=False))
 
     async def _read_log(self, mark: ServerLogCursor | None) -> str:
         with suppress(DiskTimeoutError):

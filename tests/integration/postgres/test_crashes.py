@@ -22,6 +22,7 @@ from tests.support.postgres.lab import DEADLINE_S, Lab
 pytestmark = pytest.mark.live
 
 SLEEP = "SELECT pg_sleep(600)\n  FROM pg_class"
+GROW = "SELECT length(string_agg(repeat('x', 2000000) || pg_sleep(0.01), '')) FROM generate_series(1, 500)"
 
 
 @pytest.mark.parametrize("victim", ["client backend", "parallel worker", "checkpointer"])
@@ -54,8 +55,7 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
     evidence = asyncio.create_task(server.crashes.wait_for_evidence())
     client = await lab.connect("a")
     backend = psutil.Process(client.info.backend_pid)
-    grow = "SELECT length(string_agg(repeat('x', 2000000) || pg_sleep(0.01), '')) FROM generate_series(1, 500)"
-    running = asyncio.create_task(client.execute(grow if allocates else SLEEP))
+    running = asyncio.create_task(client.execute(GROW if allocates else SLEEP))
     async with asyncio.timeout(DEADLINE_S):
         while not await list_client_sessions(server.instance) or (allocates and backend.memory_info().rss < 300 << 20):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
@@ -70,6 +70,23 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
     await asyncio.gather(running, return_exceptions=True)
     expected = (backend.pid, "quarantine.memory") if allocates and not is_game_day else None
     assert (crash and (crash.pid, crash.rule)) == expected
+
+
+async def test_growth_during_the_crash_of_another_process_is_not_a_sudden_exhaustion(lab: Lab) -> None:
+    server = await lab.primary("a")
+    evidence = asyncio.create_task(server.crashes.wait_for_evidence())
+    client = await lab.connect("a")
+    find = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
+    ((checkpointer,),) = await (await client.execute(find)).fetchall()
+    backend = psutil.Process(client.info.backend_pid)
+    running = asyncio.create_task(client.execute(GROW))
+    async with asyncio.timeout(DEADLINE_S):
+        while backend.memory_info().rss < 300 << 20:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    os.kill(int(str(checkpointer)), signal.SIGSEGV)
+    crash = await evidence
+    await asyncio.gather(running, return_exceptions=True)
+    assert crash is None or not crash.is_sudden
 
 
 @pytest.mark.parametrize("is_state_readable", [True, False])

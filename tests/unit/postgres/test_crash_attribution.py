@@ -144,7 +144,8 @@ def test_crash_is_sudden_if_one_backend_exhausted_the_memory_before_an_agent_cou
 
 def test_crash_is_not_sudden_if_small_backends_hold_most_of_the_memory() -> None:
     history = MemoryHistory()
-    history.record({7: 100 * MIB, 8: 60 * MIB, 9: 60 * MIB}, 0)
+    history.record({7: 100 * MIB}, 0)
+    history.record({7: 100 * MIB, 8: 60 * MIB, 9: 60 * MIB}, 50)
     backend = history.find_responsible(100, out_of_memory=True)
     assert backend is not None
     assert (backend.pid, backend.is_sudden) == (7, False)
